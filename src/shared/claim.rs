@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{Client, Status, monotonic_time};
 
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{Action, ClaimId};
+use super::format::{ClaimId, v1, v2};
 use super::state::Shared;
 use super::tenure::{Limits, Tenure};
 
@@ -29,6 +30,10 @@ pub(super) struct Claim {
     member_token: Option<u64>,
     /// A forked child does not own the claim of its parent.
     process_id: u32,
+    /// Whether its last command had format 2.
+    is_format_2: AtomicBool,
+    /// Whether a transaction has removed its job, so that it needs no release.
+    is_done: AtomicBool,
     tenure: Mutex<Tenure>,
     waiters: Mutex<Waiters>,
 }
@@ -66,6 +71,8 @@ impl Claim {
             connection,
             member_token,
             process_id: std::process::id(),
+            is_format_2: AtomicBool::new(false),
+            is_done: AtomicBool::new(false),
             tenure: Mutex::new(Tenure::new(limits, monotonic_time())),
             waiters: Mutex::default(),
         })
@@ -73,6 +80,14 @@ impl Claim {
 
     pub fn has_lease(&self) -> bool {
         self.member_token.is_none()
+    }
+
+    pub fn is_format_2(&self) -> bool {
+        self.is_format_2.load(Ordering::Relaxed)
+    }
+
+    pub fn set_format_2(&self, is_format_2: bool) {
+        self.is_format_2.store(is_format_2, Ordering::Relaxed);
     }
 
     /// Calls a function with the state and the time.
@@ -124,6 +139,21 @@ impl Claim {
         }
     }
 
+    /// Records that the cluster no longer has the claim.
+    pub fn on_gone(&self) {
+        self.update(Tenure::on_ended);
+        self.wake_if_lost();
+    }
+
+    pub fn on_done(&self) {
+        self.is_done.store(true, Ordering::Relaxed);
+        self.on_gone();
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.is_done.load(Ordering::Relaxed)
+    }
+
     fn on_reply(&self, exists: bool, sent_at: Duration) {
         self.update(
             |it, now| if exists { it.on_confirmed(sent_at, now) } else { it.on_ended(now) },
@@ -131,10 +161,20 @@ impl Claim {
     }
 }
 
-/// Renews the lease of a claim. It does not wait behind the client's other requests.
-pub(super) async fn renew(connection: Connection, claim: Arc<Claim>) -> Result<(), Error> {
-    let sent_at = monotonic_time();
-    claim.on_reply(connection.urgent().command(Action::Renew { id: claim.id }).await?, sent_at);
+/// Renews the leases of claims of format 2, or that of one claim of format 1. It does not wait behind
+/// the client's other requests.
+pub(super) async fn renew(connection: Connection, claims: Vec<Arc<Claim>>) -> Result<(), Error> {
+    let (connection, sent_at) = (connection.urgent(), monotonic_time());
+    let exist = match &claims[..] {
+        [claim] if !claim.is_format_2() => {
+            vec![connection.command(v1::Action::Renew { id: claim.id }).await?]
+        }
+        _ => {
+            let ids = claims.iter().map(|claim| claim.id).collect();
+            connection.command(v2::Action::Renew { ids }).await?
+        }
+    };
+    claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
     Ok(())
 }
 
@@ -152,8 +192,8 @@ pub(super) async fn confirm(
     let (exist, lacks_delay) = member.query(read).await?;
     claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
     // A lock can be held since before an upgrade, when the session could not state its delay.
-    let join = connection.join_action(&member.node().check_committed_entry());
-    if lacks_delay && matches!(join, Action::Join { delay_ms: Some(_), .. }) {
+    let join = connection.join_command(&member.node().check_committed_entry());
+    if lacks_delay && join.is_format_2() {
         drop(connection.send(join));
     }
     Ok(())

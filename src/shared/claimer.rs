@@ -1,4 +1,4 @@
-//! Acquires a lock or a job, and releases it.
+//! Acquires a lock, a job or a held key, and releases it.
 //!
 //! The commands of a client are applied in order, so a release is never applied before its claim.
 
@@ -9,13 +9,14 @@ use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::{RequestError, monotonic_time};
+use crate::monotonic_time;
 
 use super::claim::{self, Claim};
-use super::connection::{Connection, Wait, invalid_reply, millis};
+use super::connection::{Connection, Wait, is_refused, millis};
 use super::error::Error;
-use super::format::{Action, ClaimState, FORMAT_2_LEVEL, Holder, LockState, Query, Target};
-use super::keeper::{self, Duty};
+use super::format::v2::{ClaimState, Holder, Target};
+use super::format::{ClaimId, Command, Text, v1, v2};
+use super::keeper::{self, Duty, Release};
 use super::operation::Operation;
 use super::tenure::{Limits, Start, Tenure};
 
@@ -26,57 +27,38 @@ pub(super) struct Claimer {
     /// `None` if the claims last as long as the session of the member.
     pub lease: Option<Duration>,
     pub has_lock_delay: bool,
+    pub label: Text,
     state: Arc<Mutex<ClaimerState>>,
 }
 
 #[derive(Default)]
 struct ClaimerState {
     /// The last command that has joined, and the number of the session in its reply.
-    session: Option<(Action, u64)>,
+    session: Option<(Command, u64)>,
     /// The queue of the thread, which starts with the first claim.
     keeper: Option<Sender<Duty>>,
 }
 
-/// The reply for a claim that has received its lock or job.
-struct Grant {
-    token: u64,
-    job: Option<String>,
-    /// The lock delay, if the reply has stated it.
-    delay_ms: Option<u64>,
-}
-
 impl Claimer {
-    pub fn new(connection: Connection, lease: Option<Duration>) -> Claimer {
-        Claimer { connection, lease, has_lock_delay: true, state: Arc::default() }
+    pub fn new(connection: Connection, lease: Option<Duration>, label: Text) -> Claimer {
+        Claimer { connection, lease, has_lock_delay: true, label, state: Arc::default() }
     }
 
-    /// Waits for a lock or a job. Returns the claim and the job. Without `may_wait`, the wait times
-    /// out at once if the lock has an owner.
-    pub async fn acquire(
-        &self,
-        target: Target,
-        may_wait: bool,
-    ) -> Result<(OwnedClaim, Option<String>), Error> {
+    /// Waits until a claim is granted. The wait times out at once for a lock that has an owner, if it
+    /// may not wait.
+    pub async fn acquire(&self, target: Target) -> Result<(OwnedClaim, ClaimState), Error> {
         let wait = self.connection.start_wait()?;
-        // A claim of format 1 is always queued. This read also shows the level to a new client.
-        if !may_wait && self.connection.feature_level() < FORMAT_2_LEVEL {
-            let owner = wait.connection.ask::<Value>(Query::Owner { lock: target.name.clone() });
-            owner.await?.as_null().ok_or(Error::TimedOut)?;
-        }
         loop {
             let (holder, member_token) = self.holder(&wait).await?;
             // If this future is dropped from now on, the claim is released.
             let mut owned = self.new_claim(member_token)?;
-            match self.attempt(&mut owned, (&target, holder), may_wait, &wait).await {
-                Ok(Some(Grant { token, job, .. })) => {
-                    owned.token = token;
-                    return Ok((owned, job));
-                }
+            match self.attempt(&mut owned, (&target, holder), &wait).await {
+                Ok(Some(state)) => return Ok((owned, state)),
                 Ok(None) => {}
                 Err(Error::TimedOut) => {
                     // The process may end now, and must not stay in the queue. If the release fails,
                     // the keeper repeats it.
-                    let _ = owned.send_release(&wait.connection, false).await;
+                    let _ = owned.send_release(&wait.connection, Release::Unused).await;
                     return Err(Error::TimedOut);
                 }
                 Err(error) => return Err(error),
@@ -89,66 +71,83 @@ impl Claimer {
         &self,
         owned: &mut OwnedClaim,
         (target, holder): (&Target, Holder),
-        may_wait: bool,
         wait: &Wait,
-    ) -> Result<Option<Grant>, Error> {
-        let (id, has_lease) = (owned.claim.id, owned.claim.has_lease());
-        let is_format_2 = target.is_lock && self.connection.feature_level() >= FORMAT_2_LEVEL;
-        let action = match is_format_2 {
-            true => Action::Lock { id, name: target.name.clone(), holder, may_wait },
-            false => Action::Claim { id, target: target.clone(), holder },
-        };
-        let Some(reply) = wait.connection.try_command::<Value>(action).await? else {
+    ) -> Result<Option<ClaimState>, Error> {
+        let has_lease = owned.claim.has_lease();
+        let Some(reply) = self.send_claim(&owned.claim, (target, holder), wait).await? else {
             (self.state.lock().session, owned.is_gone) = (None, true);
             return Ok(None);
         };
-        let (mut state, mut delay_ms): (ClaimState, _) = match is_format_2 {
-            true if reply.is_null() => {
-                owned.is_gone = true;
-                return Err(Error::TimedOut);
-            }
-            true => {
-                let lock = LockState::decode(reply).map_err(invalid_reply)?;
-                ((lock.ticket, lock.token, None), Some(lock.delay_ms))
-            }
-            false => (serde_json::from_value(reply).map_err(invalid_reply)?, None),
+        let Some(mut state) = reply else {
+            owned.is_gone = true;
+            return Err(Error::TimedOut);
         };
         // A member that waits needs no confirmations.
         if has_lease {
             owned.keep();
         }
-        if let (ticket, None, _) = state {
-            if !may_wait {
+        if state.token.is_none() {
+            if matches!(target, Target::Lock { may_wait: false, .. }) {
                 return Err(Error::TimedOut);
             }
-            let query = Query::Claim { id, ticket, token: None };
-            let Some(granted) = wait.until(&query).await? else { return Ok(None) };
-            (state, delay_ms) = (granted, None);
+            let Some(granted) = owned.wait_for_grant(state.ticket, wait).await? else {
+                return Ok(None);
+            };
+            state = granted;
         }
         if !has_lease {
             owned.keep();
         }
-        let grant = Grant { token: state.1.unwrap_or_default(), job: state.2, delay_ms };
-        if target.is_lock && self.has_lock_delay {
-            owned.wait_for_former_owner(&target.name, &grant, wait).await?;
+        owned.token = state.token.unwrap_or_default();
+        if let (Target::Lock { name, .. }, true) = (target, self.has_lock_delay) {
+            owned.wait_for_former_owner(name, state.delay_ms, wait).await?;
         }
-        Ok(owned.start(wait).await?.then_some(grant))
+        Ok(owned.start(wait).await?.then_some(state))
+    }
+
+    /// Sends a claim in the newest format that the cluster accepts. Returns `None` if the session has
+    /// ended, and `Some(None)` if the claim may not wait.
+    async fn send_claim(
+        &self,
+        claim: &Claim,
+        (target, holder): (&Target, Holder),
+        Wait { connection, .. }: &Wait,
+    ) -> Result<Option<Option<ClaimState>>, Error> {
+        let (id, label) = (claim.id, self.label.clone());
+        let old = in_format_1(id, target, &holder);
+        let new = v2::Action::Claim { id, target: target.clone(), holder, label };
+        claim.set_format_2(true);
+        let Some(old) = old else { return connection.try_command(new).await };
+        if !connection.lacks_format_2() {
+            match connection.try_command(new).await {
+                Err(error) if is_refused(&error) => {}
+                result => return result,
+            }
+        }
+        claim.set_format_2(false);
+        // A claim of format 1 is always queued.
+        if let Target::Lock { name, may_wait: false, .. } = target
+            && !connection.ask::<Value>(v1::Query::Owner { lock: name.clone() }).await?.is_null()
+        {
+            return Ok(Some(None));
+        }
+        Ok(connection.try_command(old).await?.map(|state| Some(from_format_1(state))))
     }
 
     /// Returns the lease, or waits for a session of the member and returns it with its fencing token.
     async fn holder(&self, wait: &Wait) -> Result<(Holder, Option<u64>), Error> {
         let (None, Some(member)) = (self.lease, self.connection.as_member()) else {
-            return Ok((Holder::Lease(self.lease.map_or(0, millis)), None));
+            return Ok((Holder::Lease { ttl_ms: self.lease.map_or(0, millis) }, None));
         };
         loop {
             let status = member.node().check_committed_entry();
             // The command changes when the node learns of feature level 3.
-            let join = self.connection.join_action(&status);
+            let join = self.connection.join_command(&status);
             let known = self.state.lock().session.clone().filter(|(sent, _)| *sent == join);
             match (known, status.fencing_token) {
                 // The member is up after the start of the session, so its failure will end it.
                 (Some((_, session)), Some(token)) => {
-                    return Ok((Holder::Member(status.node, session), Some(token)));
+                    return Ok((Holder::Member { name: status.node.into(), session }, Some(token)));
                 }
                 (Some(_), None) => {
                     self.state.lock().session = None;
@@ -176,53 +175,79 @@ impl Claimer {
             connection: self.connection.within(None),
             keeper,
             token: 0,
+            is_started: false,
             is_gone: false,
         })
     }
 }
 
+/// Returns `None` if only format 2 can express the claim.
+fn in_format_1(id: ClaimId, target: &Target, holder: &Holder) -> Option<v1::Action> {
+    let holder = v1::Holder(holder.clone());
+    match target.clone() {
+        Target::Lock { name, value: None, .. } => Some(v1::Action::Lock { id, name, holder }),
+        Target::Job { queue, max_attempts: None } => Some(v1::Action::Take { id, queue, holder }),
+        _ => None,
+    }
+}
+
+fn from_format_1((ticket, token, job): v1::ClaimState) -> ClaimState {
+    ClaimState { ticket, token, job, attempts: 0, delay_ms: 0 }
+}
+
 /// A claim that may exist in the cluster. It is released on drop.
 pub(super) struct OwnedClaim {
-    claim: Arc<Claim>,
+    pub claim: Arc<Claim>,
     /// Keeps a remote client running until the release is sent.
     connection: Connection,
     keeper: Sender<Duty>,
     pub token: u64,
+    /// Whether the program has received it.
+    is_started: bool,
     /// Whether the cluster has confirmed that the claim does not exist.
     is_gone: bool,
 }
 
 impl OwnedClaim {
     fn keep(&self) {
-        let _ = self.keeper.send(Duty::keep(&self.claim));
+        let _ = self.keeper.send(Duty::Keep(Arc::clone(&self.claim)));
+    }
+
+    /// Returns `None` if the claim has ended.
+    async fn wait_for_grant(&self, ticket: u64, wait: &Wait) -> Result<Option<ClaimState>, Error> {
+        let id = self.claim.id;
+        if self.claim.is_format_2() {
+            return wait.until(&v2::Query::Claim { id, ticket }.into()).await;
+        }
+        let query = v1::Query::Claim { id, ticket, token: None }.into();
+        Ok(wait.until::<Option<_>>(&query).await?.map(from_format_1))
     }
 
     /// Waits until a former owner that has not released the lock knows of its loss. Its claim had
     /// ended before this client received the grant, so the delay can count from now.
     async fn wait_for_former_owner(
         &self,
-        lock: &str,
-        grant: &Grant,
+        lock: &Text,
+        mut delay_ms: u64,
         wait: &Wait,
     ) -> Result<(), Error> {
-        let token = grant.token;
-        let query = |known_ms| Query::Delay { lock: lock.to_string(), token, known_ms };
-        let delay_ms = match grant.delay_ms {
-            Some(delay_ms) => delay_ms,
-            None => match wait.until(&query(None)).await {
+        let token = self.token;
+        let query = |known_ms| v2::Query::Delay { lock: lock.clone(), token, known_ms }.into();
+        // A reply of format 1 states no delay, but the level may have risen during the wait.
+        if !self.claim.is_format_2() {
+            delay_ms = match wait.until(&query(None)).await {
                 // A node of release 0.1.0 has answered, so the cluster has no delays yet.
-                Err(Error::Request(RequestError::Invalid { .. })) => 0,
+                Err(error) if is_refused(&error) => 0,
                 result => result?,
-            },
-        };
+            };
+        }
         if delay_ms == 0 {
             return Ok(());
         }
         let ends_at = monotonic_time().saturating_add(Duration::from_millis(delay_ms));
         let claim = Arc::clone(&self.claim);
-        let _ =
-            self.keeper.send(Duty::EndDelay { claim, lock: lock.to_string(), token, at: ends_at });
-        // The watch is the timer. It ends early if the former owner has restarted.
+        let _ = self.keeper.send(Duty::EndDelay { claim, lock: lock.clone(), token, at: ends_at });
+        // The watch is the timer. It ends early if the former owner has restarted or released.
         let mut known_ms = delay_ms;
         while known_ms > 0
             && let Some(left) = ends_at.checked_sub(monotonic_time())
@@ -236,11 +261,11 @@ impl OwnedClaim {
     }
 
     /// Starts to hold a granted claim. Returns `false` if it has ended.
-    async fn start(&self, wait: &Wait) -> Result<bool, Error> {
+    async fn start(&mut self, wait: &Wait) -> Result<bool, Error> {
         let mut is_just_confirmed = false;
         loop {
             match self.claim.update(|tenure, now| tenure.start(is_just_confirmed, now)) {
-                Start::Started => return Ok(true),
+                Start::Started => break,
                 Start::HasEnded => return wait.check_time().map(|()| false),
                 Start::NeedsConfirmation if is_just_confirmed => wait.check_time()?,
                 Start::NeedsConfirmation => {}
@@ -248,10 +273,12 @@ impl OwnedClaim {
             let (connection, claim) = (wait.connection.clone(), Arc::clone(&self.claim));
             match connection.as_member().filter(|_| !claim.has_lease()) {
                 Some(member) => claim::confirm(connection, member, vec![claim]).await?,
-                None => claim::renew(connection, claim).await?,
+                None => claim::renew(connection, vec![claim]).await?,
             }
             is_just_confirmed = true;
         }
+        self.is_started = true;
+        Ok(true)
     }
 
     pub fn time_left(&self) -> Duration {
@@ -269,22 +296,21 @@ impl OwnedClaim {
 
     /// Ends the claim. Fails with `Lost` if it was lost before. Its job is not done then, because
     /// the worker may have stopped for this reason.
-    pub async fn release(mut self, is_done: bool) -> Result<(), Error> {
+    pub async fn release(mut self, release: Release) -> Result<(), Error> {
         let connection = self.connection.clone();
         let was_held =
-            !self.time_left().is_zero() && self.send_release(&connection, is_done).await?;
-        if was_held { Ok(()) } else { Err(Error::Lost) }
+            !self.time_left().is_zero() && self.send_release(&connection, release).await?;
+        if was_held || self.claim.is_done() { Ok(()) } else { Err(Error::Lost) }
     }
 
     /// Returns whether the claim existed.
     async fn send_release(
         &mut self,
         connection: &Connection,
-        is_done: bool,
+        release: Release,
     ) -> Result<bool, Error> {
         self.start_release();
-        let release = Action::Release { id: self.claim.id, is_done };
-        let existed = !self.is_gone && connection.command(release).await?;
+        let existed = !self.is_gone && connection.command(release.command(&self.claim)).await?;
         self.is_gone = true;
         Ok(existed)
     }
@@ -298,10 +324,10 @@ impl OwnedClaim {
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
         self.start_release();
-        if self.is_gone {
-            self.claim.update(|tenure, _| tenure.on_released());
-        } else {
-            let _ = self.keeper.send(Duty::release(&self.claim));
-        }
+        let release = if self.is_started { Release::NotDone } else { Release::Unused };
+        let _ = self.keeper.send(match self.is_gone || self.claim.is_done() {
+            true => Duty::Forget(self.claim.id),
+            false => Duty::release(&self.claim, release),
+        });
     }
 }

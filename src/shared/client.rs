@@ -8,11 +8,15 @@ use crate::{RaftNode, Remote};
 use super::claimer::Claimer;
 use super::connection::Connection;
 use super::counter::Counter;
+use super::format::v2::{Listing, Query};
+use super::format::{MAX_LABEL_BYTES, Text};
+use super::listing::Structure;
 use super::lock::Lock;
 use super::map::Map;
 use super::operation::Operation;
 use super::queue::Queue;
 use super::tenure::default_lease;
+use super::transaction::Transaction;
 
 /// A shorter lease would end before the client can renew it.
 const MIN_LEASE: Duration = Duration::from_millis(100);
@@ -28,22 +32,22 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 pub struct SharedClient(Claimer);
 
 impl SharedClient {
-    /// Creates a client at a member. Its locks and jobs end when the member is marked down, or
+    /// Creates a client at a member. Its locks, jobs and held keys end when the member is marked down, or
     /// cannot confirm them in time. The [guide](crate::guide::shared#when-an-owner-fails) has the
     /// limits.
     pub fn new(node: &RaftNode) -> SharedClient {
-        SharedClient(Claimer::new(Connection::member(node), None))
+        SharedClient(Claimer::new(Connection::member(node), None, default_label()))
     }
 
-    /// Creates a client in a process that is not a member. Its locks and jobs have a
+    /// Creates a client in a process that is not a member. Its locks, jobs and held keys have a
     /// [lease](SharedClient::lease) of six maximum election timeouts, but at least five seconds.
     pub fn remote(cluster: &Remote) -> SharedClient {
         let lease = default_lease(cluster.config().max_election_time());
-        SharedClient(Claimer::new(Connection::remote(cluster), Some(lease)))
+        SharedClient(Claimer::new(Connection::remote(cluster), Some(lease), default_label()))
     }
 
-    /// Returns a client whose locks and jobs end if it cannot renew them for this time, which is at
-    /// least 100 ms. A thread renews them after each quarter of it. The voters need `tick_ms`.
+    /// Returns a client whose locks, jobs and held keys end if it cannot renew them for this time, which is at
+    /// least 100 ms. A thread renews them after each quarter of it.
     ///
     /// At a member, the lease replaces the failure detector. Its locks then survive short pauses.
     pub fn lease(&self, ttl: Duration) -> SharedClient {
@@ -57,13 +61,23 @@ impl SharedClient {
         self.0.lease
     }
 
-    /// Returns a client that uses a lock as soon as its former owner is marked down.
+    /// Returns a client that uses a lock as soon as its former owner is marked down, and that
+    /// [breaks](Lock::break_lock) a lock without a delay for the next owner.
     ///
-    /// This owner may then still be working. So use this only if each write checks the
+    /// The former owner may then still be working. So use this only if each write checks the
     /// [fencing token](super::LockGuard::token).
     pub fn without_lock_delay(&self) -> SharedClient {
         let mut claimer = self.0.clone();
         claimer.has_lock_delay = false;
+        SharedClient(claimer)
+    }
+
+    /// Returns a client whose locks, jobs and held keys show this text in
+    /// [`Owner::label`](super::Owner::label). By default, it is `HOST:PID`. With more than
+    /// [`MAX_LABEL_BYTES`](super::MAX_LABEL_BYTES), they fail.
+    pub fn label(&self, label: impl Into<String>) -> SharedClient {
+        let mut claimer = self.0.clone();
+        claimer.label = label.into().into();
         SharedClient(claimer)
     }
 
@@ -90,23 +104,56 @@ impl SharedClient {
 
     /// Returns the map with this name, whose values have the type `V`.
     pub fn map<V>(&self, name: impl Into<String>) -> Map<V> {
-        Map::new(self.0.connection.clone(), name.into())
+        Map::new(self.0.clone(), name.into().into())
     }
 
     /// Returns the counter with this name.
     pub fn counter(&self, name: impl Into<String>) -> Counter {
-        Counter::new(self.0.connection.clone(), name.into())
+        Counter::new(self.0.connection.clone(), name.into().into())
     }
 
     /// Returns the queue with this name, whose jobs have the type `J`.
     pub fn queue<J>(&self, name: impl Into<String>) -> Queue<J> {
-        Queue::new(self.0.clone(), name.into())
+        Queue::new(self.0.clone(), name.into().into())
     }
 
     /// Returns the lock with this name.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
-        Lock::new(self.0.clone(), name.into())
+        Lock::new(self.0.clone(), name.into().into())
     }
+
+    /// Starts a transaction over the structures of this cluster.
+    pub fn transaction(&self) -> Transaction {
+        Transaction::new(self.0.connection.clone())
+    }
+
+    /// Returns all structures that have a key, a value other than 0, a job, an owner or a waiter. They
+    /// are sorted by kind and name. Thousands of them need several reads, between which they can change.
+    pub fn list(&self) -> Operation<Vec<Structure>> {
+        let connection = self.0.connection.clone();
+        Operation::start(async move {
+            let mut all = Vec::<Structure>::new();
+            loop {
+                let after = all.last().map(|last| (last.kind, last.name.as_str().into()));
+                let Listing { structures, has_more } =
+                    connection.ask(Query::List { after }).await?;
+                all.extend(structures);
+                if !has_more {
+                    return Ok(all);
+                }
+            }
+        })
+    }
+}
+
+fn default_label() -> Text {
+    #[cfg(unix)]
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    #[cfg(not(unix))]
+    let host = std::env::var("COMPUTERNAME").unwrap_or_default();
+    // A character has at most four bytes, and the rest of the label eleven.
+    let host = String::from_iter(host.chars().take((MAX_LABEL_BYTES - 11) / 4));
+    format!("{host}:{}", std::process::id()).into()
 }
 
 impl fmt::Debug for SharedClient {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
-use crate::{Client, Codec, Config, PendingReply, RaftNode, Remote, RequestError, Status};
+use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, Status};
 
 use super::error::Error;
-use super::format::{self, Action, Command, FORMAT_2_LEVEL, Query, Reply, refusal};
+use super::format::{Command, FORMAT_2_LEVEL, Message, Query, Reply, refusal, v1, v2};
+use super::operation::Operation;
 use super::state::Shared;
 use super::tenure::Limits;
 
@@ -23,7 +23,7 @@ const ROUND: Duration = Duration::from_secs(3);
 /// The requests of a wait get at least this time, and three election timeouts, so that an election is
 /// not an outage.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
-/// Time for which a command waits for the first tick.
+/// Time for which a command waits for the first tick, below feature level 3.
 const FIRST_TICK_TIME: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -123,19 +123,26 @@ impl Connection {
         self.as_remote().map_or(0, Remote::cluster_changes)
     }
 
-    /// Returns a level that the cluster has reached. It may have a higher one.
-    pub fn feature_level(&self) -> u32 {
+    /// Returns a level that the cluster has reached, or 0 if none is known. It may have a higher one.
+    fn feature_level(&self) -> u32 {
         match &self.endpoint {
             Endpoint::Member(client) => client.node().check_committed_entry().feature_level,
             Endpoint::Remote(client) => client.cluster().feature_level(),
         }
     }
 
+    /// Returns whether the cluster is known to refuse the commands of format 2.
+    pub fn lacks_format_2(&self) -> bool {
+        (1..FORMAT_2_LEVEL).contains(&self.feature_level())
+    }
+
     /// Returns the command that starts the session of the member with this status.
-    pub fn join_action(&self, status: &Status) -> Action {
-        let delay_ms = millis(self.member_limits.total());
-        let delay_ms = (status.feature_level >= FORMAT_2_LEVEL).then_some(delay_ms);
-        Action::Join { member: status.node.clone(), delay_ms }
+    pub fn join_command(&self, status: &Status) -> Command {
+        let (member, delay_ms) = (status.node.as_str().into(), millis(self.member_limits.total()));
+        match status.feature_level >= FORMAT_2_LEVEL {
+            true => v2::Action::Join { member, delay_ms }.into(),
+            false => v1::Action::Join { member }.into(),
+        }
     }
 
     pub fn within(&self, timeout: Option<Duration>) -> Connection {
@@ -143,49 +150,72 @@ impl Connection {
     }
 
     /// Sends a command once.
-    pub fn send(&self, action: Action) -> PendingReply<Reply> {
-        with_client!(self, client => client.command(Command(action)))
+    pub fn send(&self, command: impl Into<Command>) -> PendingReply<Reply> {
+        with_client!(self, client => client.command(command.into()))
     }
 
     /// Commits a command. Returns `None` if it names a session that has ended.
     pub async fn try_command<T: DeserializeOwned>(
         &self,
-        action: Action,
+        command: impl Into<Command>,
     ) -> Result<Option<T>, Error> {
-        format::check_lengths(&action).map_err(Error::Limit)?;
-        let mut first_refused_at = None;
+        let (command, mut first_refused_at) = (command.into(), None);
+        command.check_limits().map_err(Error::Limit)?;
         loop {
-            match self.send(action.clone()).await? {
+            let reply = self.send(command.clone()).await;
+            let (reason, text) = match reply.map_err(|it| explain(it, command.is_format_2()))? {
                 Ok(reply) => return serde_json::from_value(reply).map(Some).map_err(invalid_reply),
-                Err((reason, _)) if reason == refusal::OLD_SESSION => return Ok(None),
-                Err((reason, text)) if reason != refusal::NO_TICKS => {
-                    return Err(Error::Limit(text));
-                }
-                Err(_)
-                    if first_refused_at.get_or_insert_with(Instant::now).elapsed()
-                        > FIRST_TICK_TIME =>
-                {
-                    return Err(Error::NoTicks);
-                }
-                Err(_) => self.pause().await?,
+                Err(refusal) => refusal,
+            };
+            match reason.as_str() {
+                refusal::OLD_SESSION => return Ok(None),
+                refusal::OLD_LEVEL => return Err(old_level()),
+                refusal::NO_TICKS => {}
+                _ => return Err(Error::Limit(text)),
             }
+            if first_refused_at.get_or_insert_with(Instant::now).elapsed() > FIRST_TICK_TIME {
+                return Err(Error::NoTicks);
+            }
+            self.pause().await?;
         }
     }
 
     /// Commits a command that names no session.
-    pub async fn command<T: DeserializeOwned>(&self, action: Action) -> Result<T, Error> {
-        self.try_command(action).await?.ok_or_else(|| invalid_reply("it refuses a session"))
+    pub async fn command<T: DeserializeOwned>(
+        &self,
+        command: impl Into<Command>,
+    ) -> Result<T, Error> {
+        self.try_command(command).await?.ok_or_else(|| invalid_reply("it refuses a session"))
+    }
+
+    /// Starts the command of a call, unless it could not be encoded, and converts its reply.
+    pub fn write<R: DeserializeOwned + 'static, T: 'static>(
+        &self,
+        command: Result<impl Into<Command>, Error>,
+        finish: fn(R) -> T,
+    ) -> Operation<T> {
+        let (connection, command) = (self.clone(), command.map(Into::<Command>::into));
+        let write = async move { connection.command(command?).await.map(finish) };
+        Operation::start_write(self.as_remote(), write)
+    }
+
+    /// Starts a transaction with one effect, and no condition.
+    pub fn commit_effect(&self, effect: Result<v2::Effect, Error>) -> Operation<()> {
+        let (claims, versions) = Default::default();
+        let action =
+            effect.map(|it| v2::Action::Transaction { claims, versions, effects: vec![it] });
+        self.write(action, drop::<v2::Outcome>)
     }
 
     /// Sends a linearizable query. Returns `None` if it has no answer yet.
     pub async fn try_ask<T: DeserializeOwned>(&self, query: &Query) -> Result<Option<T>, Error> {
-        let query = query.encode();
-        Ok(with_client!(self, client => client.ask::<Vec<T>>(&query)).await?.pop())
+        let answer = with_client!(self, client => client.ask::<Vec<T>>(query)).await;
+        Ok(answer.map_err(|it| explain(it, matches!(query, Message::V2(_))))?.pop())
     }
 
     /// Sends a linearizable query that never waits.
-    pub async fn ask<T: DeserializeOwned>(&self, query: Query) -> Result<T, Error> {
-        self.try_ask(&query).await?.ok_or_else(|| invalid_reply("it is empty"))
+    pub async fn ask<T: DeserializeOwned>(&self, query: impl Into<Query>) -> Result<T, Error> {
+        self.try_ask(&query.into()).await?.ok_or_else(|| invalid_reply("it is empty"))
     }
 
     /// Lets one node wait for an answer. Returns `None` after this time, also in an outage.
@@ -194,24 +224,23 @@ impl Connection {
         query: &Query,
         time: Duration,
     ) -> Result<Option<T>, Error> {
-        let query = query.encode();
-        match with_client!(self.within(Some(time)), client => client.watch::<(T,)>(&query)).await {
+        match with_client!(self.within(Some(time)), client => client.watch::<(T,)>(query)).await {
             Ok((answer,)) => Ok(Some(answer)),
             Err(RequestError::Unavailable { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(explain(error, matches!(query, Message::V2(_)))),
         }
     }
 
     /// Waits until the earlier commands have ended.
     pub async fn flush(&self) -> Result<(), Error> {
-        let query = Query::Pause.encode();
+        let query = Query::from(v1::Query::Pause {});
         with_client!(self, client => client.after_commands().ask::<Vec<()>>(&query)).await?;
         Ok(())
     }
 
     /// Waits for a moment before the next attempt.
     pub async fn pause(&self) -> Result<(), Error> {
-        self.watch::<()>(&Query::Pause, PAUSE).await.map(drop)
+        self.watch::<()>(&v1::Query::Pause {}.into(), PAUSE).await.map(drop)
     }
 
     pub fn start_wait(&self) -> Result<Wait, Error> {
@@ -269,35 +298,31 @@ impl Drop for Wait {
     }
 }
 
+/// Names the level in the error of a node of release 0.1.0, which knows only format 1.
+fn explain(error: RequestError, is_format_2: bool) -> Error {
+    match error {
+        RequestError::Invalid { reason } if is_format_2 && reason.contains("not version 2") => {
+            old_level()
+        }
+        error => error.into(),
+    }
+}
+
+fn old_level() -> Error {
+    let reason = format!(
+        "this call needs feature level {FORMAT_2_LEVEL}; upgrade all members, and remove the key \
+         max_feature_level"
+    );
+    RequestError::Invalid { reason }.into()
+}
+
+/// Returns whether a request of format 2 was refused, so that one of format 1 is worth a try.
+pub(super) fn is_refused(error: &Error) -> bool {
+    matches!(error, Error::Request(RequestError::Invalid { .. }))
+}
+
 pub(super) fn invalid_reply(reason: impl std::fmt::Display) -> Error {
     Error::Value(format!("the reply is not one of the state machine `Shared`: {reason}"))
-}
-
-/// Returns the JSON of a value. Fails unless `decode_value` would return the same value.
-pub(super) fn encode_value<V: Serialize + DeserializeOwned>(value: &V) -> Result<String, Error> {
-    // A snapshot is compared with its copy. It is text only if JSON keeps the value.
-    if let Ok(Ok(json)) = crate::Restorable::save_snapshot(value).map(String::from_utf8) {
-        return Ok(json);
-    }
-    let json = value.encode().map_err(|error| Error::Value(error.to_string()))?;
-    Err(Error::Value(match V::decode(&json) {
-        Err(error) => format!(
-            "the value cannot be read back from its JSON: {error}; check `skip_serializing_if`, \
-             and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`"
-        ),
-        Ok(_) => "the value would be read back as another value; check untagged enums, and \
-                  replace `skip_deserializing` by `skip`"
-            .to_string(),
-    }))
-}
-
-/// `what` names the value in an error.
-pub(super) fn decode_value<V: DeserializeOwned>(
-    json: &str,
-    what: impl FnOnce() -> String,
-) -> Result<V, Error> {
-    serde_json::from_str(json)
-        .map_err(|error| Error::Value(format!("{} has another type: {error}", what())))
 }
 
 /// Rounds up, so that a period never ends early.

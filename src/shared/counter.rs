@@ -1,29 +1,33 @@
 //! The public type `Counter`.
 
+use std::convert::identity;
 use std::fmt;
 
 use super::connection::Connection;
-use super::format::{Action, Query};
+use super::format::v1::{Action, Query};
+use super::format::{Text, v2};
 use super::operation::Operation;
 
 /// A linearizable number, which starts at 0.
 #[derive(Clone)]
 pub struct Counter {
     connection: Connection,
-    name: String,
+    pub(super) name: Text,
 }
 
 impl Counter {
-    pub(super) fn new(connection: Connection, name: String) -> Counter {
+    pub(super) fn new(connection: Connection, name: Text) -> Counter {
         Counter { connection, name }
     }
 
     /// Adds an amount, and returns the sum. An overflow is an error, and changes nothing.
     pub fn add(&self, amount: i64) -> Operation<i64> {
-        let Counter { connection, name: counter } = self.clone();
-        Operation::start_write(self.connection.as_remote(), async move {
-            connection.command(Action::Add { counter, amount }).await
-        })
+        self.connection.write(Ok(Action::Add { counter: self.name.clone(), amount }), identity)
+    }
+
+    /// Sets the value. Needs feature level 3.
+    pub fn set(&self, value: i64) -> Operation<()> {
+        self.connection.commit_effect(Ok(v2::Effect::Set { counter: self.name.clone(), value }))
     }
 
     /// Returns the value.

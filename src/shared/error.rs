@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::RequestError;
 
-/// An error of a map, a counter, a queue or a lock.
+/// An error of a map, a counter, a queue, a lock or a transaction.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
@@ -14,16 +14,26 @@ pub enum Error {
     /// The time of [`SharedClient::within`](super::SharedClient::within) has passed. The cluster
     /// works, and has confirmed that the awaited event has not happened.
     TimedOut,
-    /// The client has lost the lock or the job, because its node was marked down or stopped, or
-    /// because the cluster has not confirmed it in time.
+    /// The client has lost the lock, the job or the held key: its node was marked down or stopped,
+    /// the cluster has not confirmed it in time, or another client has ended it.
     Lost,
     /// The request would exceed the limit that the text describes. Nothing has changed.
     Limit(String),
-    /// An expiry or a lease needs the key `tick_ms` in the configs of all voters, and no tick has
-    /// come within two seconds. Nothing has changed.
+    /// Below feature level 3, an expiry or a lease needs the key `tick_ms` in the configs of all
+    /// voters, and no tick has come within two seconds. Nothing has changed.
     NoTicks,
     /// A value cannot be encoded, or a stored value has another type.
     Value(String),
+    /// A condition of a [transaction](super::Transaction) on a key does not hold. Nothing has changed.
+    #[non_exhaustive]
+    Conflict {
+        /// The name of the map.
+        map: String,
+        /// The key.
+        key: String,
+        /// Its current version, or `None` if it is missing.
+        version: Option<u64>,
+    },
 }
 
 impl fmt::Display for Error {
@@ -32,14 +42,21 @@ impl fmt::Display for Error {
             Error::Request(error) => error.fmt(f),
             Error::TimedOut => f.write_str("the wait has timed out; the cluster works"),
             Error::Lost => f.write_str(
-                "the lock or the job was lost, because the node was marked down or stopped, or the \
-                 cluster has not confirmed it in time",
+                "the lock, the job or the held key was lost, because the node was marked down or \
+                 stopped, the cluster has not confirmed it in time, or another client has ended it",
             ),
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
             Error::NoTicks => f.write_str(
-                "expiry and leases need the cluster time, which has not started; add \
-                 \"tick_ms\": 100 to the configs of all voters, or try again after the first tick",
+                "expiry and leases need feature level 3, or \"tick_ms\": 100 in the configs of all \
+                 voters, and no tick has come yet",
             ),
+            Error::Conflict { map, key, version } => {
+                write!(f, "the transaction has changed nothing, because {key:?} in {map:?} ")?;
+                match version {
+                    Some(version) => write!(f, "has the version {version}"),
+                    None => f.write_str("is missing"),
+                }
+            }
         }
     }
 }

@@ -1,6 +1,10 @@
 //! The thread of a client that confirms its claims, reports their loss, and repeats releases until
 //! they are committed.
+//!
+//! A client can have thousands of claims. So they share their confirmations, and the thread visits
+//! them only when one of them is due, or when something has happened.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -9,111 +13,179 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
-use crate::{RequestError, monotonic_time};
+use crate::{RequestError, Status, monotonic_time};
 
 use super::claim::{self, Claim};
+use super::connection::Connection;
 use super::error::Error;
-use super::format::Action;
+use super::format::{ClaimId, Command, Text, v1, v2};
 use super::operation::Operation;
 use super::tenure::{Step, Tenure};
 
 /// Interval at which the thread checks its duties, while it has any.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum number of leases in one renewal, which then has about 11 kB.
+const MAX_RENEWED: usize = 256;
+
+/// What the program has done with a claim that ends.
+#[derive(Clone, Copy)]
+pub(super) enum Release {
+    Done,
+    NotDone,
+    /// It has not received the claim, so a job counts no attempt.
+    Unused,
+}
+
+impl Release {
+    pub fn command(self, claim: &Claim) -> Command {
+        let id = claim.id;
+        match self {
+            Release::Unused if claim.is_format_2() => v2::Action::Withdraw { id }.into(),
+            _ => v1::Action::Release { id, is_done: matches!(self, Release::Done) }.into(),
+        }
+    }
+}
 
 pub(super) enum Duty {
     /// Keeps a claim until it is released.
-    Keep {
-        claim: Arc<Claim>,
-        renewal: Option<Operation<()>>,
-    },
+    Keep(Arc<Claim>),
+    /// The claim no longer exists.
+    Forget(ClaimId),
     Release {
         claim: Arc<Claim>,
+        release: Release,
         sent: Operation<bool>,
     },
-    /// Reports when a lock delay has passed, because a cluster without ticks cannot know this.
+    /// Reports when a lock delay has passed, so that later owners need not wait for it.
     EndDelay {
         claim: Arc<Claim>,
-        lock: String,
+        lock: Text,
         token: u64,
         at: Duration,
     },
 }
 
 impl Duty {
-    pub fn keep(claim: &Arc<Claim>) -> Duty {
-        Duty::Keep { claim: Arc::clone(claim), renewal: None }
-    }
-
     /// Sends a release in the calling thread, so that it precedes the thread's later commands.
-    pub fn release(claim: &Arc<Claim>) -> Duty {
-        let (connection, id) = (claim.connection.clone(), claim.id);
-        let release =
-            async move { connection.command(Action::Release { id, is_done: false }).await };
-        Duty::Release { claim: Arc::clone(claim), sent: Operation::start(release) }
+    pub fn release(claim: &Arc<Claim>, release: Release) -> Duty {
+        let (connection, command) = (claim.connection.clone(), release.command(claim));
+        let sent = Operation::start(async move { connection.command(command).await });
+        Duty::Release { claim: Arc::clone(claim), release, sent }
+    }
+}
+
+#[derive(Default)]
+struct Keeper {
+    claims: BTreeMap<ClaimId, Arc<Claim>>,
+    /// When the first of the `claims` is due.
+    next_visit_at: Duration,
+    /// The fencing token of the member and the `cluster_changes` at the last visit.
+    visited_with: (Option<u64>, u64),
+    /// The pending requests for the claims of the member, and for those with leases. They update
+    /// their claims themselves.
+    confirmations: Vec<Operation<()>>,
+    renewals: Vec<Operation<()>>,
+    duties: Vec<Duty>,
+}
+
+impl Keeper {
+    fn check(&mut self, has_client: bool) {
+        for duty in std::mem::take(&mut self.duties) {
+            let rest = self.perform(duty, has_client);
+            self.duties.extend(rest);
+        }
+        let mut has_replies = false;
+        for requests in [&mut self.confirmations, &mut self.renewals] {
+            has_replies |= requests.extract_if(.., |it| poll(it).is_ready()).count() > 0;
+        }
+        // All claims have the same node or remote client.
+        let Some(connection) = self.claims.values().next().map(|it| it.connection.clone()) else {
+            return (self.confirmations, self.renewals) = Default::default();
+        };
+        let status = connection.as_member().map(|member| member.node().check_committed_entry());
+        let now = (status.as_ref().and_then(|it| it.fencing_token), connection.cluster_changes());
+        let has_changed = std::mem::replace(&mut self.visited_with, now) != now;
+        if has_replies || has_changed || monotonic_time() >= self.next_visit_at {
+            self.visit_claims(&connection, status.as_ref());
+        }
     }
 
-    /// Does what is due, except for the confirmations of members. Returns whether the duty continues.
-    fn check(&mut self, has_client: bool) -> bool {
-        match self {
-            Duty::Keep { claim, renewal } => {
-                if poll_confirmation(renewal) == Outcome::Failed {
-                    claim.update(Tenure::on_ended);
-                }
-                let step = claim.update(Tenure::next_step);
-                claim.wake_if_lost();
-                match step {
-                    Step::Confirm if claim.has_lease() && renewal.is_none() => {
-                        let renew = claim::renew(claim.connection.clone(), Arc::clone(claim));
-                        *renewal = Some(Operation::start(renew));
-                    }
-                    Step::Release => *self = Duty::release(claim),
-                    _ => {}
-                }
-                step != Step::Forget
+    /// Does what is due. Returns the duty that remains.
+    fn perform(&mut self, duty: Duty, has_client: bool) -> Option<Duty> {
+        match duty {
+            Duty::Keep(claim) => {
+                // The member may have been marked down before the last visit.
+                claim.time_left();
+                self.next_visit_at =
+                    self.next_visit_at.min(claim.update(|it, _| it.next_step_at()));
+                self.claims.insert(claim.id, claim);
             }
-            Duty::Release { claim, sent } => match poll(sent) {
-                Poll::Pending => true,
+            Duty::Forget(id) => _ = self.claims.remove(&id),
+            Duty::Release { claim, release, mut sent } => match poll(&mut sent) {
+                Poll::Pending => return Some(Duty::Release { claim, release, sent }),
                 // A lease ends by itself, so it need not keep a dropped client running.
                 Poll::Ready(Err(error))
                     if may_repeat(&error) && (has_client || !claim.has_lease()) =>
                 {
-                    *self = Duty::release(claim);
-                    true
+                    return Some(Duty::release(&claim, release));
                 }
-                Poll::Ready(_) => {
-                    claim.update(|tenure, _| tenure.on_released());
-                    false
-                }
+                Poll::Ready(_) => _ = self.claims.remove(&claim.id),
             },
-            Duty::EndDelay { at, .. } if monotonic_time() < *at => true,
+            Duty::EndDelay { at, .. } if monotonic_time() < at => return Some(duty),
             Duty::EndDelay { claim, lock, token, .. } => {
-                // If this command fails, the next owner waits, and sends its own.
-                let end = Action::EndDelay { lock: lock.clone(), token: *token };
-                drop(claim.connection.clone().urgent().send(end));
-                false
+                // If this command fails, the cluster time ends the delay.
+                drop(claim.connection.clone().urgent().send(v2::Action::EndDelay { lock, token }));
             }
+        }
+        None
+    }
+
+    fn visit_claims(&mut self, connection: &Connection, status: Option<&Status>) {
+        let (mut needs_confirmation, mut needs_renewal) = (false, false);
+        self.next_visit_at = Duration::MAX;
+        self.claims.retain(|_, claim| {
+            status.inspect(|status| claim.check_member(status));
+            let (step, next_at) = claim.update(|it, now| (it.next_step(now), it.next_step_at()));
+            claim.wake_if_lost();
+            match step {
+                Step::Wait => {}
+                Step::Confirm if claim.has_lease() => needs_renewal = true,
+                Step::Confirm => needs_confirmation = true,
+                Step::Release => self.duties.push(Duty::release(claim, Release::NotDone)),
+                Step::Forget => return false,
+            }
+            self.next_visit_at = self.next_visit_at.min(next_at);
+            true
+        });
+        let batch = |has_lease: bool| {
+            let claims = self.claims.values().filter(move |claim| claim.has_lease() == has_lease);
+            claims.filter(|claim| claim.update(Tenure::may_join_confirmation)).cloned()
+        };
+        // If a confirmation fails, its claims are lost at their deadlines.
+        if needs_confirmation
+            && self.confirmations.is_empty()
+            && let Some(member) = connection.as_member()
+        {
+            let confirm = claim::confirm(connection.clone(), member, batch(false).collect());
+            self.confirmations.push(Operation::start(confirm));
+        }
+        if needs_renewal && self.renewals.is_empty() {
+            let (new, old): (Vec<_>, Vec<_>) = batch(true).partition(|claim| claim.is_format_2());
+            let batches = new.chunks(MAX_RENEWED).chain(old.chunks(1));
+            self.renewals.extend(batches.map(|claims| renew(connection, claims)));
         }
     }
 }
 
-#[derive(PartialEq)]
-enum Outcome {
-    Continues,
-    /// A repetition would fail, too.
-    Failed,
-}
-
-/// Removes a confirmation that has ended. It has updated its claims itself.
-fn poll_confirmation(confirmation: &mut Option<Operation<()>>) -> Outcome {
-    let Some(Poll::Ready(result)) = confirmation.as_mut().map(poll) else {
-        return Outcome::Continues;
-    };
-    *confirmation = None;
-    if result.is_err_and(|error| !may_repeat(&error)) {
-        Outcome::Failed
-    } else {
-        Outcome::Continues
-    }
+/// Starts a renewal. If a repetition would fail, too, the claims are lost at once.
+fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
+    let (connection, claims) = (connection.clone(), claims.to_vec());
+    Operation::start(async move {
+        if claim::renew(connection, claims.clone()).await.is_err_and(|error| !may_repeat(&error)) {
+            claims.iter().for_each(|claim| claim.update(Tenure::on_ended));
+        }
+        Ok(())
+    })
 }
 
 fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
@@ -125,25 +197,6 @@ fn may_repeat(error: &Error) -> bool {
     error.is_retryable() || matches!(error, RequestError::Unknown | RequestError::NoReply { .. })
 }
 
-/// Checks the claims without a lease, which share one confirmation. If it fails, they are lost at
-/// their deadlines.
-fn check_member(duties: &[Duty], confirmation: &mut Option<Operation<()>>) {
-    let claims = duties.iter().filter_map(|duty| match duty {
-        Duty::Keep { claim, .. } if !claim.has_lease() => Some(claim),
-        _ => None,
-    });
-    let Some(connection) = claims.clone().next().map(|claim| &claim.connection) else { return };
-    let Some(member) = connection.as_member() else { return };
-    let status = member.node().check_committed_entry();
-    claims.clone().for_each(|claim| claim.check_member(&status));
-    poll_confirmation(confirmation);
-    let is_due = |claim: &Arc<Claim>| claim.update(Tenure::needs_confirmation);
-    if confirmation.is_none() && claims.clone().any(is_due) {
-        let confirm = claim::confirm(connection.clone(), member, claims.cloned().collect());
-        *confirmation = Some(Operation::start(confirm));
-    }
-}
-
 /// Starts the thread. It ends when all senders are dropped and no duty is left.
 pub(super) fn spawn() -> std::io::Result<Sender<Duty>> {
     let (sender, queue) = crossbeam_channel::unbounded();
@@ -153,15 +206,14 @@ pub(super) fn spawn() -> std::io::Result<Sender<Duty>> {
 
 fn run(queue: &Receiver<Duty>) {
     while let Ok(first) = queue.recv() {
-        let (mut duties, mut confirmation) = (vec![first], None);
-        while !duties.is_empty() {
+        let mut keeper = Keeper { duties: vec![first], ..Keeper::default() };
+        while !keeper.duties.is_empty() || !keeper.claims.is_empty() {
             thread::sleep(CHECK_INTERVAL);
-            duties.extend(queue.try_iter());
+            keeper.duties.extend(queue.try_iter());
             let last = queue.try_recv();
             let has_client = !matches!(last, Err(TryRecvError::Disconnected));
-            duties.extend(last);
-            check_member(&duties, &mut confirmation);
-            duties.retain_mut(|duty| duty.check(has_client));
+            keeper.duties.extend(last);
+            keeper.check(has_client);
         }
     }
 }

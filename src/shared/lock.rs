@@ -1,12 +1,21 @@
 //! The public types `Lock` and `LockGuard`.
 
+use std::convert::identity;
 use std::fmt;
 use std::time::Duration;
 
+use serde_core::Serialize;
+use serde_core::de::DeserializeOwned;
+
 use super::claimer::{Claimer, OwnedClaim};
+use super::connection::is_refused;
 use super::error::Error;
-use super::format::{Query, Target};
+use super::format::v2::Target;
+use super::format::{Text, v1, v2};
+use super::keeper::Release;
+use super::listing::Owner;
 use super::operation::Operation;
+use super::value::encode_value;
 
 /// A lock with a fencing token. It also serves as an election: its owner is the leader.
 ///
@@ -17,28 +26,25 @@ use super::operation::Operation;
 #[derive(Clone)]
 pub struct Lock {
     claimer: Claimer,
-    name: String,
-}
-
-/// The owner of a [`Lock`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Owner {
-    /// Its fencing token.
-    pub token: u64,
-    /// The name of its node, or `None` if it has a lease.
-    pub member: Option<String>,
+    name: Text,
+    value: Result<Option<Text>, Error>,
 }
 
 impl Lock {
-    pub(super) fn new(claimer: Claimer, name: String) -> Lock {
-        Lock { claimer, name }
+    pub(super) fn new(claimer: Claimer, name: Text) -> Lock {
+        Lock { claimer, name, value: Ok(None) }
+    }
+
+    /// Returns a handle that publishes a value while it owns the lock, such as the address of a
+    /// leader. Others read it with [`owner`](Lock::owner). Needs feature level 3.
+    pub fn publishing<V: Serialize + DeserializeOwned>(&self, value: &V) -> Lock {
+        Lock { value: encode_value(value).map(Some), ..self.clone() }
     }
 
     /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
     /// thread. A waiter whose node is marked down, or whose lease ends, starts again at the end.
     ///
-    /// If the former owner is a member that was marked down, the call also waits for the
+    /// If the former owner was marked down or its lock was broken, the call also waits for the
     /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller
     /// has left the queue.
     pub fn acquire(&self) -> Operation<LockGuard> {
@@ -46,8 +52,8 @@ impl Lock {
     }
 
     async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
-        let target = Target { is_lock: true, name: self.name };
-        Ok(LockGuard(self.claimer.acquire(target, may_wait).await?.0))
+        let target = Target::Lock { name: self.name, may_wait, value: self.value? };
+        Ok(LockGuard(self.claimer.acquire(target).await?.0))
     }
 
     /// Takes the lock if it is free, and never waits for a release. Like [`acquire`](Lock::acquire),
@@ -62,19 +68,35 @@ impl Lock {
         })
     }
 
-    /// Returns the current owner.
+    /// Returns the current owner. It may still wait for the lock delay.
     pub fn owner(&self) -> Operation<Option<Owner>> {
-        let Lock { claimer, name: lock } = self.clone();
+        let (connection, lock) = (self.claimer.connection.clone(), self.name.clone());
         Operation::start(async move {
-            let owner: Option<_> = claimer.connection.ask(Query::Owner { lock }).await?;
-            Ok(owner.map(|(token, member)| Owner { token, member }))
+            match connection.ask(v2::Query::Owner { lock: lock.clone() }).await {
+                Err(error) if is_refused(&error) => {}
+                result => return result,
+            }
+            let owner: Option<_> = connection.ask(v1::Query::Owner { lock }).await?;
+            Ok(owner.map(|(token, member)| Owner { token, member, label: None, json: None }))
         })
+    }
+
+    /// Takes the lock from the [`owner`](Lock::owner) with this token. Returns `false` if the lock
+    /// has another owner, or none. Needs feature level 3.
+    ///
+    /// The guard is lost at its next confirmation. The next owner waits until the former one has
+    /// released the lock, but at most for its lease or its lock delay. If you know that its process
+    /// has ended, break the lock with a client
+    /// [`without_lock_delay`](super::SharedClient::without_lock_delay).
+    pub fn break_lock(&self, token: u64) -> Operation<bool> {
+        let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
+        self.claimer.connection.write(Ok(v2::Action::Break { lock, token, has_delay }), identity)
     }
 }
 
 /// The ownership of a [`Lock`]. Dropping it releases the lock, without blocking.
 #[must_use = "the lock is released when the guard is dropped"]
-pub struct LockGuard(OwnedClaim);
+pub struct LockGuard(pub(super) OwnedClaim);
 
 impl LockGuard {
     /// Returns the fencing token. It is greater than that of every earlier owner.
@@ -104,7 +126,7 @@ impl LockGuard {
     /// Releases the lock, and waits until this is committed. Fails with [`Error::Lost`] if the lock
     /// was lost before.
     pub fn release(self) -> Operation<()> {
-        Operation::start(self.0.release(false))
+        Operation::start(self.0.release(Release::NotDone))
     }
 }
 

@@ -1,6 +1,5 @@
-//! The public type `Map`, and the results of its reads.
+//! The public types `Map`, `Prefix` and `HeldKey`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -8,68 +7,54 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
-use super::connection::{Connection, Wait, decode_value, encode_value, millis};
+use super::changes::{Changes, Keys, Versioned, Watcher};
+use super::claimer::{Claimer, OwnedClaim};
+use super::connection::millis;
 use super::error::Error;
-use super::format::{Action, Page, Query};
+use super::format::v2::Target;
+use super::format::{Text, v1, v2};
+use super::keeper::Release;
 use super::operation::Operation;
+use super::value::encode_value;
 
 /// A linearizable map from texts to values of the type `V`.
 ///
 /// Each write gives its key a *version* that is greater than all earlier ones in the cluster.
 pub struct Map<V> {
-    connection: Connection,
-    name: String,
-    ttl_ms: Option<u64>,
+    claimer: Claimer,
+    pub(super) name: Text,
+    pub(super) ttl_ms: Option<u64>,
+    skips_other_types: bool,
     value_type: PhantomData<fn(V) -> V>,
 }
 
-/// A value in a [`Map`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Versioned<V> {
-    /// The value.
-    pub value: V,
-    /// The version of the write that has set it.
-    pub version: u64,
-}
-
-/// The difference between an earlier version of a [`Map`] and a later one. A key that has changed
-/// several times appears once.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Changes<V> {
-    /// The later version. Pass it to the next call.
-    pub version: u64,
-    /// Whether `changed` contains all keys. Forget all others then: the map no longer knows which
-    /// ones were removed since the earlier version.
-    pub is_complete: bool,
-    /// The keys that were set, with their current values.
-    pub changed: BTreeMap<String, Versioned<V>>,
-    /// The keys that were removed, or have expired.
-    pub removed: BTreeSet<String>,
-}
-
-impl<V> Changes<V> {
-    /// Updates a copy of the map from the earlier version to the later one, which it returns.
-    pub fn apply_to(self, copy: &mut BTreeMap<String, V>) -> u64 {
-        if self.is_complete {
-            copy.clear();
-        }
-        self.removed.iter().for_each(|key| drop(copy.remove(key)));
-        copy.extend(self.changed.into_iter().map(|(key, item)| (key, item.value)));
-        self.version
-    }
-}
-
 impl<V> Map<V> {
-    pub(super) fn new(connection: Connection, name: String) -> Map<V> {
-        Map { connection, name, ttl_ms: None, value_type: PhantomData }
+    pub(super) fn new(claimer: Claimer, name: Text) -> Map<V> {
+        Map { claimer, name, ttl_ms: None, skips_other_types: false, value_type: PhantomData }
     }
 
     /// Returns a handle whose writes expire after this much cluster time, unless their key is written
-    /// again. The voters need `tick_ms`. A key never expires early, but up to two ticks late, and
-    /// the time without a leader does not count.
+    /// again. A key never expires early, but up to two ticks late, and the time without a leader does
+    /// not count.
     pub fn expiring(&self, ttl: Duration) -> Map<V> {
         Map { ttl_ms: Some(millis(ttl)), ..self.clone() }
+    }
+
+    /// Returns a handle whose watches continue past values of another type, and report their keys in
+    /// [`Changes::other_types`]. By default, such a value makes them fail until it is replaced.
+    pub fn skipping_other_types(&self) -> Map<V> {
+        Map { skips_other_types: true, ..self.clone() }
+    }
+
+    /// Returns the keys that start with a text. They are read and watched with their whole names.
+    pub fn prefix(&self, prefix: &str) -> Prefix<V> {
+        Prefix { map: self.clone(), prefix: prefix.into() }
+    }
+
+    /// Returns the number of keys, without reading them.
+    #[allow(clippy::len_without_is_empty)]
+    pub fn len(&self) -> Operation<usize> {
+        self.prefix("").len()
     }
 
     /// Removes a key. Returns whether it existed.
@@ -85,30 +70,27 @@ impl<V> Map<V> {
     fn write<T: 'static>(
         &self,
         key: &str,
-        value: Result<Option<String>, Error>,
+        value: Result<Option<Text>, Error>,
         expected: Option<u64>,
         finish: fn(Option<u64>) -> T,
     ) -> Operation<T> {
-        let (Map { connection, name: map, ttl_ms, .. }, key) = (self.clone(), key.to_string());
-        Operation::start_write(self.connection.as_remote(), async move {
-            let value = value?;
-            let ttl_ms = ttl_ms.filter(|_| value.is_some());
-            connection
-                .command(Action::Write { map, key, value, expected, ttl_ms })
-                .await
-                .map(finish)
-        })
+        let write = value.map(|value| {
+            let ttl_ms = self.ttl_ms.filter(|_| value.is_some());
+            v1::Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms }
+        });
+        self.claimer.connection.write(write, finish)
     }
 }
 
 impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// Returns the value of a key.
     pub fn get(&self, key: &str) -> Operation<Option<Versioned<V>>> {
-        let (map, key) = (self.clone(), key.to_string());
+        let (connection, map) = (self.claimer.connection.clone(), self.name.clone());
+        let key = Text::from(key);
         Operation::start(async move {
-            let query = Query::Get { map: map.name.clone(), key: key.clone() };
-            let item: Option<(u64, String)> = map.connection.ask(query).await?;
-            item.map(|(version, json)| map.decode(&key, version, &json)).transpose()
+            let query = v1::Query::Get { map: map.clone(), key: key.clone() };
+            let item: Option<(u64, String)> = connection.ask(query).await?;
+            item.map(|(version, json)| Versioned::decode(&map, &key, version, &json)).transpose()
         })
     }
 
@@ -130,83 +112,117 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         })
     }
 
+    /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
+    /// the lease or the member of this client. Needs feature level 3.
+    ///
+    /// A later write changes the value, and the key stays held. The guard is lost if the key is
+    /// removed, or if another call holds it. A time to live of this handle does not apply.
+    pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
+        let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
+        let value = encode_value(value);
+        Operation::start(async move {
+            Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value? }).await?.0))
+        })
+    }
+
     /// Waits until the map has changed after this version, and returns the changes. With version 0,
     /// returns the whole map at once.
     ///
     /// No change is missed, also across snapshots and restarts, but only the newest value of a key
     /// is reported. A wait costs nothing while other maps are written.
     pub fn changes_since(&self, version: u64) -> Operation<Changes<V>> {
-        Operation::start(self.clone().changes(None, version))
+        self.watch(Keys::Prefix(Text::default()), version)
     }
 
     /// Like [`changes_since`](Map::changes_since), for one key. A wait costs nothing while other
     /// keys are written.
     pub fn key_changes_since(&self, key: &str, version: u64) -> Operation<Changes<V>> {
-        Operation::start(self.clone().changes(Some(key.to_string()), version))
+        self.watch(Keys::One(key.into()), version)
     }
 
-    async fn changes(self, key: Option<String>, mut since: u64) -> Result<Changes<V>, Error> {
-        let wait = self.connection.start_wait()?;
-        loop {
-            let cluster_changes = self.connection.cluster_changes();
-            let changes = self.try_changes(&wait, key.as_ref(), since).await;
-            if self.connection.cluster_changes() != cluster_changes {
-                // The versions of a restored cluster stand for other writes.
-                since = 0;
-            } else if let Some(changes) = changes? {
-                return Ok(changes);
-            }
-        }
+    fn watch(&self, keys: Keys, version: u64) -> Operation<Changes<V>> {
+        let Map { claimer, name: map, skips_other_types, .. } = self.clone();
+        let watcher = Watcher { connection: claimer.connection, map, keys, skips_other_types };
+        Operation::start(watcher.changes(version))
+    }
+}
+
+/// The keys of a [`Map`] that start with a text.
+pub struct Prefix<V> {
+    map: Map<V>,
+    prefix: Text,
+}
+
+impl<V> Prefix<V> {
+    /// Returns the number of these keys. The node counts them, and sends none.
+    #[allow(clippy::len_without_is_empty)]
+    pub fn len(&self) -> Operation<usize> {
+        let Prefix { map: Map { claimer, name: map, .. }, prefix } = self.clone();
+        Operation::start(
+            async move { claimer.connection.ask(v2::Query::Count { map, prefix }).await },
+        )
+    }
+}
+
+impl<V: Serialize + DeserializeOwned + Send + 'static> Prefix<V> {
+    /// Like [`Map::changes_since`], for these keys. With version 0, returns all of them at once. The
+    /// node checks a wait after writes to any key of the map.
+    pub fn changes_since(&self, version: u64) -> Operation<Changes<V>> {
+        self.map.watch(Keys::Prefix(self.prefix.clone()), version)
+    }
+}
+
+/// A key that this client [holds](Map::hold). Dropping it removes the key, without blocking.
+#[must_use = "the key is removed when the guard is dropped"]
+pub struct HeldKey(pub(super) OwnedClaim);
+
+impl HeldKey {
+    /// Returns the fencing token, which is the version that [`Map::hold`] has given the key.
+    pub fn token(&self) -> u64 {
+        self.0.token
     }
 
-    /// Returns `None` if nothing has changed for a few seconds.
-    async fn try_changes(
-        &self,
-        wait: &Wait,
-        key: Option<&String>,
-        since: u64,
-    ) -> Result<Option<Changes<V>>, Error> {
-        let query =
-            |after, base| Query::Changes { map: self.name.clone(), key: key.cloned(), after, base };
-        let mut page: Option<Page> = match since {
-            0 => Some(wait.connection.ask(query(0, 0)).await?),
-            _ => wait.round(&query(since, 0)).await?,
-        };
-        if page.is_none() {
-            return Ok(None);
-        }
-        let (mut version, mut is_complete, mut items) = (since, false, BTreeMap::new());
-        while let Some((is_reset, after, base, has_more, part)) = page.take() {
-            if is_reset {
-                (is_complete, items) = (true, BTreeMap::new());
-            }
-            version = after.max(base);
-            items.extend(part.into_iter().map(|(key, version, json)| (key, (version, json))));
-            if has_more {
-                page = wait.connection.try_ask(&query(after, base)).await?;
-            }
-        }
-        let (mut changed, mut removed) = (BTreeMap::new(), BTreeSet::new());
-        for (key, item) in items {
-            match item {
-                (version, Some(json)) => {
-                    _ = changed.insert(key.clone(), self.decode(&key, version, &json)?)
-                }
-                (_, None) => _ = removed.insert(key),
-            }
-        }
-        Ok(Some(Changes { version, is_complete, changed, removed }))
+    /// Returns whether this process still holds the key, like
+    /// [`LockGuard::is_held`](super::LockGuard::is_held). Keys have no delay, so the key can be gone
+    /// or replaced until the next confirmation before this is `false`.
+    pub fn is_held(&self) -> bool {
+        !self.0.time_left().is_zero()
     }
 
-    fn decode(&self, key: &str, version: u64, json: &str) -> Result<Versioned<V>, Error> {
-        let value = decode_value(json, || format!("the value of {key:?} in {:?}", self.name))?;
-        Ok(Versioned { value, version })
+    /// Waits until the key is lost, like [`LockGuard::lost`](super::LockGuard::lost). Hold it again
+    /// then, if the process still runs.
+    pub fn lost(&self) -> Operation<()> {
+        self.0.lost()
+    }
+
+    /// Removes the key, and waits until this is committed. Fails with [`Error::Lost`] if the key was
+    /// lost before.
+    pub fn release(self) -> Operation<()> {
+        Operation::start(self.0.release(Release::NotDone))
     }
 }
 
 impl<V> Clone for Map<V> {
     fn clone(&self) -> Map<V> {
-        Map { connection: self.connection.clone(), name: self.name.clone(), ..*self }
+        Map { claimer: self.claimer.clone(), name: self.name.clone(), ..*self }
+    }
+}
+
+impl<V> Clone for Prefix<V> {
+    fn clone(&self) -> Prefix<V> {
+        Prefix { map: self.map.clone(), prefix: self.prefix.clone() }
+    }
+}
+
+impl<V> fmt::Debug for Prefix<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Prefix").field(&self.map.name).field(&self.prefix).finish()
+    }
+}
+
+impl fmt::Debug for HeldKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HeldKey").field("token", &self.token()).finish()
     }
 }
 

@@ -24,20 +24,26 @@
 // This folder uses only the public items of the crate.
 //
 // - `state` is the state machine, and `format` contains its commands and queries.
-// - `client` creates the handles in `map`, `counter`, `lock` and `queue`. They send their requests
-//   through a `connection`, and return an `operation`.
-// - Locks and queues both use a `claim`, which the `claimer` acquires. `tenure` makes its decisions
-//   without I/O. The thread in `keeper` confirms and releases claims.
+// - `client` creates the handles in `map`, `counter`, `lock`, `queue` and `transaction`. They send
+//   their requests through a `connection`, and return an `operation`. `changes` reads and watches a
+//   map, `listing` describes the structures, and `value` converts the values of the program.
+// - Locks, jobs and held keys all use a `claim`, which the `claimer` acquires. `tenure` makes its
+//   decisions without I/O. The thread in `keeper` confirms and releases claims.
 // - `tests` runs `state` and `tenure` with faults. It mirrors the steps of `claimer` and `keeper`.
 
+// It comes first, because the other modules use its macros.
+#[macro_use]
+mod format;
+
+mod changes;
 mod claim;
 mod claimer;
 mod client;
 mod connection;
 mod counter;
 mod error;
-mod format;
 mod keeper;
+mod listing;
 mod lock;
 mod map;
 mod operation;
@@ -46,14 +52,20 @@ mod state;
 mod tenure;
 #[cfg(test)]
 mod tests;
+mod transaction;
+mod value;
 
+pub use self::changes::{Changes, Versioned};
 pub use self::client::SharedClient;
 pub use self::connection::MAX_WAITS;
 pub use self::counter::Counter;
 pub use self::error::Error;
-pub use self::format::{MAX_CLAIMS, MAX_NAME_BYTES, MAX_STATE_BYTES, MAX_VALUE_BYTES};
-pub use self::lock::{Lock, LockGuard, Owner};
-pub use self::map::{Changes, Map, Versioned};
+pub use self::format::{MAX_CLAIMS, MAX_LABEL_BYTES, MAX_LISTED, MAX_NAME_BYTES};
+pub use self::format::{MAX_STATE_BYTES, MAX_STEPS, MAX_VALUE_BYTES};
+pub use self::listing::{Owner, Structure, StructureKind};
+pub use self::lock::{Lock, LockGuard};
+pub use self::map::{HeldKey, Map, Prefix};
 pub use self::operation::Operation;
-pub use self::queue::{Job, Queue};
+pub use self::queue::{Job, Queue, SetAsideJob};
 pub use self::state::Shared;
+pub use self::transaction::{Committed, Held, Transaction};

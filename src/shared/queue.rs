@@ -1,60 +1,145 @@
 //! The public types `Queue` and `Job`.
 
+use std::convert::identity;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
+use std::time::Duration;
 
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
 use super::claimer::{Claimer, OwnedClaim};
-use super::connection::{decode_value, encode_value};
-use super::format::{Action, Query, Target};
+use super::connection::millis;
+use super::error::Error;
+use super::format::v2::{Effect, Target};
+use super::format::{Text, v1, v2};
+use super::keeper::Release;
 use super::operation::Operation;
+use super::value::{decode_value, encode_value};
 
 /// A queue of jobs. Each job goes to one worker at a time, until a worker reports that it is
 /// [`done`](Job::done).
 ///
-/// If the worker fails or drops the job, the job returns to its place in the queue. So it can be
-/// processed more than once.
+/// If the worker fails or drops the job, the job returns, so it can be processed more than once. The
+/// first time, it returns to its place at once. After that, it returns to the end of the queue after
+/// a delay, which starts at 0.25 s and doubles up to a minute. So a bad job does not stop the others.
 pub struct Queue<J> {
     claimer: Claimer,
-    name: String,
+    pub(super) name: Text,
+    max_attempts: Option<u32>,
     job_type: PhantomData<fn(J) -> J>,
 }
 
+/// A job that was set aside after its last [attempt](Queue::attempts).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SetAsideJob {
+    /// The number for [`Queue::retry`] and [`Queue::discard`].
+    pub id: u64,
+    /// The number of its attempts.
+    pub attempts: u32,
+    /// Its value as JSON. A wrong type may be the reason why it has failed.
+    pub json: String,
+}
+
+impl SetAsideJob {
+    /// Returns its value.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Value`] if the value has another type.
+    pub fn value<J: DeserializeOwned>(&self) -> Result<J, Error> {
+        decode_value(&self.json, || format!("the job {}", self.id))
+    }
+}
+
 impl<J> Queue<J> {
-    pub(super) fn new(claimer: Claimer, name: String) -> Queue<J> {
-        Queue { claimer, name, job_type: PhantomData }
+    pub(super) fn new(claimer: Claimer, name: Text) -> Queue<J> {
+        Queue { claimer, name, max_attempts: None, job_type: PhantomData }
     }
 
-    /// Returns the number of jobs that wait for a worker.
+    /// Returns a handle that limits the attempts of the jobs that it [takes](Queue::take). A job that
+    /// returns from this attempt or a later one is [set aside](Queue::set_aside). By default, there
+    /// is no limit. Needs feature level 3.
+    pub fn attempts(&self, limit: u32) -> Queue<J> {
+        Queue { max_attempts: Some(limit), ..self.clone() }
+    }
+
+    /// Returns the number of jobs that wait for a worker or for the end of a delay.
     pub fn waiting(&self) -> Operation<usize> {
         let Queue { claimer, name: queue, .. } = self.clone();
-        Operation::start(async move { claimer.connection.ask(Query::Length { queue }).await })
+        Operation::start(async move { claimer.connection.ask(v1::Query::Length { queue }).await })
+    }
+
+    /// Returns the jobs that were set aside, by id. They stay until you retry or discard them.
+    pub fn set_aside(&self) -> Operation<Vec<SetAsideJob>> {
+        let Queue { claimer, name, .. } = self.clone();
+        Operation::start(async move {
+            let mut all = Vec::<SetAsideJob>::new();
+            loop {
+                let after = all.last().map_or(0, |job| job.id);
+                let query = v2::Query::SetAside { queue: name.clone(), after };
+                let page: Vec<v2::Job> = claimer.connection.ask(query).await?;
+                if page.is_empty() {
+                    return Ok(all);
+                }
+                all.extend(page.into_iter().map(|v2::Job { number, value, attempts }| {
+                    SetAsideJob { id: number, attempts, json: value.to_string() }
+                }));
+            }
+        })
+    }
+
+    /// Appends a job that was set aside, and counts its attempts from 1 again. Returns `false` if no
+    /// such job is set aside.
+    pub fn retry(&self, id: u64) -> Operation<bool> {
+        self.claimer
+            .connection
+            .write(Ok(v2::Action::Retry { queue: self.name.clone(), number: id }), identity)
+    }
+
+    /// Removes a job that was set aside. Returns `false` if no such job is set aside.
+    pub fn discard(&self, id: u64) -> Operation<bool> {
+        self.claimer
+            .connection
+            .write(Ok(v2::Action::Discard { queue: self.name.clone(), number: id }), identity)
+    }
+
+    pub(super) fn push_effect(&self, delay: Duration, job: &J) -> Result<Effect, Error>
+    where
+        J: Serialize + DeserializeOwned,
+    {
+        let (queue, delay_ms) = (self.name.clone(), millis(delay));
+        Ok(Effect::Push { queue, job: encode_value(job)?, delay_ms })
     }
 }
 
 impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// Appends a job.
     pub fn push(&self, job: &J) -> Operation<()> {
-        let (Queue { claimer, name: queue, .. }, job) = (self.clone(), encode_value(job));
-        Operation::start_write(self.claimer.connection.as_remote(), async move {
-            claimer.connection.command::<u64>(Action::Push { queue, job: job? }).await.map(drop)
-        })
+        let push = encode_value(job).map(|job| v1::Action::Push { queue: self.name.clone(), job });
+        self.claimer.connection.write(push, drop::<u64>)
+    }
+
+    /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
+    /// the job. Needs feature level 3.
+    pub fn push_after(&self, delay: Duration, job: &J) -> Operation<()> {
+        self.claimer.connection.commit_effect(self.push_effect(delay, job))
     }
 
     /// Waits for the next job. Workers receive jobs in the order of their calls.
     ///
-    /// A job of another type stays first in the queue, and the call fails. To remove it, take it as
-    /// a [`Value`](serde_json::Value).
+    /// For a job of another type, the call fails with [`Error::Value`], and the job returns like any
+    /// job that is not done. So call it again.
     pub fn take(&self) -> Operation<Job<J>> {
-        let Queue { claimer, name, .. } = self.clone();
+        let Queue { claimer, name, max_attempts, .. } = self.clone();
         Operation::start(async move {
-            let target = Target { is_lock: false, name: name.clone() };
-            let (claim, job) = claimer.acquire(target, true).await?;
-            let value = decode_value(&job.unwrap_or_default(), || format!("a job in {name:?}"))?;
-            Ok(Job { claim, value })
+            let target = Target::Job { queue: name.clone(), max_attempts };
+            let (claim, state) = claimer.acquire(target).await?;
+            let value =
+                decode_value(&state.job.unwrap_or_default(), || format!("a job in {name:?}"));
+            Ok(Job { claim, attempt: state.attempts.saturating_add(1), value: value? })
         })
     }
 }
@@ -63,7 +148,8 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
 /// its queue, without blocking.
 #[must_use = "the job returns to its queue when it is dropped"]
 pub struct Job<J> {
-    claim: OwnedClaim,
+    pub(super) claim: OwnedClaim,
+    attempt: u32,
     value: J,
 }
 
@@ -71,6 +157,12 @@ impl<J> Job<J> {
     /// Returns the fencing token. It is greater than that of every earlier worker with this job.
     pub fn token(&self) -> u64 {
         self.claim.token
+    }
+
+    /// Returns the number of this attempt, from 1 on. An earlier attempt also counts if its worker
+    /// has died, even while it waited for the job. Below feature level 3, it is always 1.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
     }
 
     /// Returns whether this process still has the job, like
@@ -85,10 +177,10 @@ impl<J> Job<J> {
         self.claim.lost()
     }
 
-    /// Removes the job from its queue. Fails with [`Error::Lost`](super::Error::Lost) if the job was
-    /// lost. It returns to the queue then.
+    /// Removes the job from its queue. Fails with [`Error::Lost`] if the job was lost. It returns to
+    /// the queue then. [`Transaction::done`](super::Transaction::done) also stores results at once.
     pub fn done(self) -> Operation<()> {
-        Operation::start(self.claim.release(true))
+        Operation::start(self.claim.release(Release::Done))
     }
 }
 
@@ -102,7 +194,7 @@ impl<J> Deref for Job<J> {
 
 impl<J> Clone for Queue<J> {
     fn clone(&self) -> Queue<J> {
-        Queue::new(self.claimer.clone(), self.name.clone())
+        Queue { claimer: self.claimer.clone(), name: self.name.clone(), ..*self }
     }
 }
 

@@ -154,15 +154,28 @@ impl Tenure {
         self.phase = if was_held { Phase::Releasing } else { Phase::Released };
     }
 
-    /// Records that the release has its result, or that the client has given it up.
-    pub fn on_released(&mut self) {
-        self.phase = Phase::Released;
+    pub fn needs_confirmation(&mut self, now: Duration) -> bool {
+        self.is_older_than(self.limits.interval, now)
     }
 
-    pub fn needs_confirmation(&mut self, now: Duration) -> bool {
+    /// Returns whether the claim is worth a place in a confirmation that other claims need.
+    pub fn may_join_confirmation(&mut self, now: Duration) -> bool {
+        self.is_older_than(self.limits.interval / 2, now)
+    }
+
+    fn is_older_than(&mut self, age: Duration, now: Duration) -> bool {
         self.check_deadline(now);
-        let is_due = now.saturating_sub(self.confirmed_at) >= self.limits.interval;
-        is_due && matches!(self.phase, Phase::Waiting | Phase::Held | Phase::Releasing)
+        let is_old = now.saturating_sub(self.confirmed_at) >= age;
+        is_old && matches!(self.phase, Phase::Waiting | Phase::Held | Phase::Releasing)
+    }
+
+    /// Returns the time up to which `next_step` returns `Wait`, unless there is another input.
+    pub fn next_step_at(&self) -> Duration {
+        match self.phase {
+            Phase::Lost { release_at } => release_at,
+            Phase::Released => Duration::ZERO,
+            _ => self.confirmed_at.saturating_add(self.limits.interval),
+        }
     }
 
     pub fn next_step(&mut self, now: Duration) -> Step {

@@ -1,39 +1,58 @@
-//! Lock delays. A member that is marked down may still work, so the next owner of its lock waits
-//! until this member has noticed the loss.
+//! Lock delays. An owner that is marked down, or whose lock is broken, may still work. So the next
+//! owner waits until the former one has noticed the loss.
 //!
-//! The state only records the delay, and the client of the next owner waits. So it needs no ticks.
-//! A delay belongs to the lock, not to the next owner, which may give up before it has passed.
+//! The state only records the delay, and the client of the next owner waits. A delay belongs to the
+//! lock, not to the next owner, which may give up before it has passed.
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
-
-use crate::shared::format::{MAX_CLAIMS, field};
-use crate::{BoxError, Topic};
+use crate::Topic;
+use crate::shared::format::{ClaimId, MAX_CLAIMS, Text};
 
 use super::journal::Journal;
-use super::timers::Timers;
+use super::timers::{Timer, Timers};
 
 /// The delay after a member has stopped, in milliseconds. Its guards are lost before the stop, but
 /// other threads of its process must wake up from `lost`, and end their work.
 const STOP_DELAY_MS: u64 = 100;
 
+record! {
+    #[derive(Default)]
+    pub struct SavedDelays {
+        pub members: BTreeMap<Text, u64>,
+        pub locks: Vec<SavedDelay>,
+    }
+}
+
+record! {
+    pub struct SavedDelay {
+        pub lock: Text,
+        pub delay: Delay,
+        pub timer: Option<Timer>,
+    }
+}
+
+record! {
+    pub struct Delay {
+        pub length_ms: u64,
+        /// Less than the tokens of all owners that have to wait for it.
+        pub number: u64,
+        /// The member whose restart ends the delay.
+        pub member: Option<Text>,
+        /// The broken claim whose release ends the delay.
+        pub claim: Option<ClaimId>,
+    }
+}
+
 #[derive(Clone, Default)]
 pub(super) struct Delays {
     /// The delay that each member has stated for its session, in milliseconds.
-    by_member: BTreeMap<String, u64>,
-    by_lock: BTreeMap<String, Delay>,
-    /// With ticks, delays also end without a next owner.
-    timers: Timers<String>,
-}
-
-#[derive(Clone)]
-struct Delay {
-    length_ms: u64,
-    /// Less than the tokens of all owners that have to wait for it.
-    number: u64,
-    /// The member whose restart ends the delay.
-    member: Option<String>,
+    by_member: BTreeMap<Text, u64>,
+    by_lock: BTreeMap<Text, Delay>,
+    /// The lock of each `Delay::claim`.
+    by_claim: BTreeMap<ClaimId, Text>,
+    /// Delays also end without a next owner.
+    timers: Timers<Text>,
 }
 
 pub(super) fn topic(lock: &str) -> Topic {
@@ -41,16 +60,12 @@ pub(super) fn topic(lock: &str) -> Topic {
 }
 
 impl Delays {
-    /// Returns whether there is nothing that format 1 cannot save.
-    pub fn is_empty(&self) -> bool {
-        self.by_member.is_empty() && self.by_lock.is_empty()
+    /// Returns `None` unless the member has a session of format 2.
+    pub fn of_member(&self, member: &str) -> Option<u64> {
+        self.by_member.get(member).copied()
     }
 
-    pub fn has_member(&self, member: &str) -> bool {
-        self.by_member.contains_key(member)
-    }
-
-    pub fn set_of_member(&mut self, member: String, delay_ms: u64) {
+    pub fn set_of_member(&mut self, member: Text, delay_ms: u64) {
         self.by_member.insert(member, delay_ms);
     }
 
@@ -63,21 +78,38 @@ impl Delays {
     pub fn end_session(
         &mut self,
         member: &str,
-        locks: Vec<String>,
+        locks: Vec<Text>,
         has_stopped: bool,
         journal: &mut Journal,
     ) {
-        let Some(stated_ms) = self.by_member.remove(member) else { return };
-        let delay_ms = if has_stopped { stated_ms.min(STOP_DELAY_MS) } else { stated_ms };
+        let Some((member, stated_ms)) = self.by_member.remove_entry(member) else { return };
+        let length_ms = if has_stopped { stated_ms.min(STOP_DELAY_MS) } else { stated_ms };
         for lock in locks {
-            // The member may itself have been waiting for an earlier owner.
-            let earlier_ms = self.of_lock(&lock);
-            self.timers.set(&lock, None);
-            let member = (earlier_ms == 0).then(|| member.to_string());
-            let (length_ms, number) = (delay_ms.max(earlier_ms), journal.next_number());
-            self.by_lock.insert(lock, Delay { length_ms, number, member });
+            let (number, member) = (journal.next_number(), Some(member.clone()));
+            self.start(lock, Delay { length_ms, number, member, claim: None });
         }
-        // Without ticks, a delay stays until its lock is used again. The oldest ones passed long ago.
+        self.limit(journal);
+    }
+
+    /// Delays a lock that is taken from this claim. Must precede the next grant.
+    pub fn on_break(&mut self, lock: Text, id: ClaimId, length_ms: u64, journal: &mut Journal) {
+        let number = journal.next_number();
+        self.start(lock, Delay { length_ms, number, member: None, claim: Some(id) });
+        self.limit(journal);
+    }
+
+    fn start(&mut self, lock: Text, mut delay: Delay) {
+        // The former owner may itself have been waiting for an earlier one.
+        if let Some(earlier) = self.take(&lock) {
+            let length_ms = delay.length_ms.max(earlier.length_ms);
+            delay = Delay { length_ms, member: None, claim: None, ..delay };
+        }
+        self.by_claim.extend(delay.claim.map(|id| (id, lock.clone())));
+        self.by_lock.insert(lock, delay);
+    }
+
+    /// Keeps the newest delays. The oldest ones have most likely passed.
+    fn limit(&mut self, journal: &mut Journal) {
         if let Some(excess @ 1..) = self.by_lock.len().checked_sub(MAX_CLAIMS) {
             let mut numbers = Vec::from_iter(self.by_lock.values().map(|delay| delay.number));
             let first_kept = *numbers.select_nth_unstable(excess).1;
@@ -95,21 +127,32 @@ impl Delays {
         self.by_lock.values_mut().filter(|it| is_own(it)).for_each(|it| it.member = None);
     }
 
+    /// Ends the delay for a broken claim, because its owner has stopped its work.
+    pub fn on_release(&mut self, id: ClaimId, journal: &mut Journal) {
+        if let Some(lock) = self.by_claim.get(&id).cloned() {
+            self.remove(&lock, journal);
+        }
+    }
+
     /// Ends the delay for which the owner with this token has waited.
-    pub fn end(&mut self, lock: &String, token: u64, journal: &mut Journal) {
+    pub fn end(&mut self, lock: &Text, token: u64, journal: &mut Journal) {
         if self.by_lock.get(lock).is_some_and(|delay| delay.number < token) {
             self.remove(lock, journal);
         }
     }
 
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        if self.timers.len() < self.by_lock.len() { Some(0) } else { self.timers.next_tick_ms() }
+    }
+
     /// A delay begins with its second tick. The former owner can confirm its lock until the end of
-    /// its session is committed, and the first tick can have an earlier time. The leader appends the
+    /// its claim is committed, and the first tick can have an earlier time. The leader appends the
     /// second one only after it has applied the first.
     pub fn tick(&mut self, now_ms: u64, journal: &mut Journal) {
         self.timers.tick(now_ms).iter().for_each(|lock| self.remove(lock, journal));
         for (lock, delay) in &self.by_lock {
             if self.timers.get(lock).is_none() {
-                self.timers.set(lock, Some((delay.length_ms, None)));
+                self.timers.set(lock, Some(Timer::new(delay.length_ms)));
             }
         }
     }
@@ -121,32 +164,33 @@ impl Delays {
         }
     }
 
-    fn remove(&mut self, lock: &String, journal: &mut Journal) {
-        self.by_lock.remove(lock);
-        self.timers.set(lock, None);
+    pub fn remove(&mut self, lock: &Text, journal: &mut Journal) {
+        self.take(lock);
         journal.changes.push(topic(lock));
     }
 
-    /// The keys are sorted, so that the snapshot is the same with any features of `serde_json`.
-    pub fn save(&self) -> Value {
-        let locks = self.by_lock.iter().map(|(lock, Delay { length_ms, number, member })| {
-            let timer = self.timers.get(lock);
-            (lock, json!({ "length_ms": length_ms, "member": member, "number": number, "timer": timer }))
-        });
-        json!({ "locks": Value::from_iter(locks), "members": self.by_member })
+    fn take(&mut self, lock: &Text) -> Option<Delay> {
+        let delay = self.by_lock.remove(lock)?;
+        self.timers.set(lock, None);
+        delay.claim.and_then(|id| self.by_claim.remove(&id));
+        Some(delay)
     }
 
-    pub fn load(mut saved: Value) -> Result<Delays, BoxError> {
-        let mut delays = Delays { by_member: field(&mut saved, "members")?, ..Delays::default() };
-        for (lock, mut it) in field::<BTreeMap<String, Value>>(&mut saved, "locks")? {
-            delays.timers.set(&lock, field(&mut it, "timer")?);
-            let delay = Delay {
-                length_ms: field(&mut it, "length_ms")?,
-                number: field(&mut it, "number")?,
-                member: field(&mut it, "member")?,
-            };
-            delays.by_lock.insert(lock, delay);
+    pub fn save(&self) -> SavedDelays {
+        let locks = self.by_lock.iter().map(|(lock, delay)| SavedDelay {
+            lock: lock.clone(),
+            delay: delay.clone(),
+            timer: self.timers.get(lock),
+        });
+        SavedDelays { members: self.by_member.clone(), locks: locks.collect() }
+    }
+
+    pub fn load(saved: SavedDelays) -> Delays {
+        let mut delays = Delays { by_member: saved.members, ..Delays::default() };
+        for SavedDelay { lock, delay, timer } in saved.locks {
+            delays.start(lock.clone(), delay);
+            delays.timers.set(&lock, timer);
         }
-        Ok(delays)
+        delays
     }
 }

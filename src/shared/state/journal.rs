@@ -1,13 +1,27 @@
 //! The record of changes that all structures share.
 
+use std::time::Duration;
+
 use crate::Topic;
+use crate::shared::format::{MAX_STATE_BYTES, Refusal, refusal};
 
 /// Bytes that each key, counter and job counts in addition to its texts.
 const ITEM_BYTES: usize = 128;
+/// An answer gets no further items when they cost this number of bytes.
+pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// The step of the revision at a restore whose clock is behind the revision.
+const RESTORE_STEP: u64 = 1 << 32;
+/// The highest time of a restore, which is in the year 2112. It leaves room below 2^53, up to which
+/// all readers of JSON keep numbers exactly.
+const MAX_RESTORE_US: u64 = 1 << 52;
 
 /// Returns the size that an item with these texts counts.
 pub(super) fn cost(texts: &[&str]) -> usize {
     ITEM_BYTES + texts.iter().map(|text| text.len()).sum::<usize>()
+}
+
+pub(super) fn refuse(reason: &str, text: impl Into<String>) -> Refusal {
+    (reason.to_string(), text.into())
 }
 
 #[derive(Clone)]
@@ -31,5 +45,24 @@ impl Journal {
     pub fn next_number(&mut self) -> u64 {
         self.revision += 1;
         self.revision
+    }
+
+    /// Skips the numbers that the old cluster, or another restore of the same backup, may have used.
+    /// On average, a cluster uses fewer than one number per microsecond.
+    pub fn skip_to(&mut self, unix_time: Duration) {
+        let time_us = unix_time.as_micros().min(MAX_RESTORE_US.into()) as u64;
+        self.revision =
+            if time_us > self.revision { time_us } else { self.revision + RESTORE_STEP };
+    }
+
+    /// Checks that items with the cost `added` can replace those with the cost `removed`. A full
+    /// state can still shrink.
+    pub fn check_room(&self, added: usize, removed: usize) -> Result<(), Refusal> {
+        if added <= removed || self.bytes + (added - removed) <= MAX_STATE_BYTES {
+            return Ok(());
+        }
+        let text =
+            format!("the structures would exceed {MAX_STATE_BYTES} bytes; remove keys or jobs");
+        Err(refuse(refusal::LIMIT, text))
     }
 }

@@ -2,95 +2,152 @@
 //!
 //! A removed key stays as a *tombstone*, so that watchers learn of its removal. When the oldest
 //! tombstone is dropped, its version becomes the *horizon* of its map. A watcher that is older than
-//! the horizon receives the whole map.
+//! the horizon, or than the last restore, receives the whole map.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
-use std::sync::Arc;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
 use crate::Topic;
-use crate::shared::format::Page;
+use crate::shared::format::Text;
+use crate::shared::format::v2::{Change, Page};
 
-use super::journal::{Journal, cost};
+use super::journal::{Journal, PAGE_BYTES, cost};
 use super::timers::{Timer, Timers};
 
 /// Maximum number of tombstones in all maps. Part of the format.
 const MAX_TOMBSTONES: usize = 10_000;
-/// A page gets no further keys when they cost this number of bytes.
-const PAGE_BYTES: usize = 1 << 20;
+/// A prefix with more keys is read in the order of the versions, so that no page sorts all of them.
+const MAX_SORTED: usize = 4096;
+/// After this number of changes to other keys, the watcher of a prefix gets an empty page. Otherwise,
+/// each check would visit all changes since the start of its wait.
+const MAX_SKIPPED: usize = 256;
 
-/// A map in a snapshot: its name, its horizon, and each key with its version, value and timer.
-pub(super) type SavedMap<Text> = (Text, u64, Vec<(Text, u64, Option<Text>, Option<Timer>)>);
+record! {
+    pub struct SavedMaps {
+        pub horizon: u64,
+        pub restored_at: u64,
+        pub maps: Vec<SavedMap>,
+    }
+}
+
+record! {
+    pub struct SavedMap {
+        pub name: Text,
+        pub horizon: u64,
+        pub items: Vec<SavedItem>,
+    }
+}
+
+record! {
+    pub struct SavedItem {
+        pub key: Text,
+        pub version: u64,
+        pub value: Option<Text>,
+        pub timer: Option<Timer>,
+    }
+}
 
 #[derive(Clone, Default)]
 pub(super) struct Maps {
-    by_name: BTreeMap<Arc<str>, MapState>,
+    by_name: BTreeMap<Text, MapState>,
     /// The map of each tombstone, by version.
-    tombstones: BTreeMap<u64, Arc<str>>,
+    tombstones: BTreeMap<u64, Text>,
     /// The horizon of the maps that have neither keys nor tombstones.
-    pub horizon: u64,
-    timers: Timers<(Arc<str>, Arc<str>)>,
+    horizon: u64,
+    /// The revision after the last restore, or 0.
+    restored_at: u64,
+    timers: Timers<(Text, Text)>,
 }
 
 #[derive(Clone, Default)]
 struct MapState {
-    /// The version and the value of each key. A tombstone has no value.
-    items: BTreeMap<Arc<str>, (u64, Option<Arc<str>>)>,
-    by_version: BTreeMap<u64, Arc<str>>,
+    items: BTreeMap<Text, Item>,
+    by_version: BTreeMap<u64, Text>,
+    /// The number of items that are not tombstones.
+    len: usize,
     horizon: u64,
 }
 
-pub(super) fn topic(map: &str, key: Option<&str>) -> Topic {
-    Topic::new((map, key))
+#[derive(Clone)]
+struct Item {
+    version: u64,
+    /// `None` for a tombstone.
+    value: Option<Text>,
+}
+
+/// The keys that a watcher follows.
+#[derive(Clone, Copy)]
+pub(super) enum Keys<'a> {
+    One(&'a str),
+    Prefix(&'a str),
+}
+
+pub(super) fn topic(map: &str, keys: Keys) -> Topic {
+    match keys {
+        Keys::One(key) => Topic::new((map, Some(key))),
+        Keys::Prefix(_) => Topic::new((map, None::<&str>)),
+    }
+}
+
+pub(super) fn cost_of(map: &str, key: &str, value: Option<&Text>) -> usize {
+    value.map_or(0, |value| cost(&[map, key, value]))
 }
 
 impl Maps {
     /// Returns the version and the value of a key.
-    pub fn get(&self, map: &str, key: &str) -> Option<(u64, &str)> {
-        let (version, value) = self.by_name.get(map)?.items.get(key)?;
-        Some((*version, value.as_deref()?))
+    pub fn get(&self, map: &str, key: &str) -> Option<(u64, &Text)> {
+        let item = self.by_name.get(map)?.items.get(key)?;
+        Some((item.version, item.value.as_ref()?))
+    }
+
+    pub fn count(&self, map: &str, prefix: &str) -> usize {
+        self.by_name.get(map).map_or(0, |state| match prefix {
+            "" => state.len,
+            _ => state.with_prefix(prefix).filter(|(_, item)| item.value.is_some()).count(),
+        })
+    }
+
+    /// Returns the name of the first map with keys from this bound on.
+    pub fn next_name(&self, from: Bound<&str>) -> Option<&Text> {
+        let mut maps = self.by_name.range::<str, _>((from, Unbounded));
+        maps.find_map(|(name, state)| (state.len > 0).then_some(name))
     }
 
     /// Sets or removes a key, and returns its new version.
     pub fn write(
         &mut self,
-        (map, key): (&str, &str),
-        value: Option<&str>,
+        (map, key): (Text, Text),
+        value: Option<Text>,
         ttl_ms: Option<u64>,
         journal: &mut Journal,
     ) -> u64 {
         let version = journal.next_number();
-        self.insert((map, key), (version, value), ttl_ms.map(|ms| (ms, None)), journal);
-        journal.changes.extend([topic(map, None), topic(map, Some(key))]);
+        journal.changes.extend([Keys::Prefix(""), Keys::One(&key)].map(|keys| topic(&map, keys)));
+        self.insert(map, SavedItem { key, version, value, timer: ttl_ms.map(Timer::new) }, journal);
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.drop_oldest_tombstone();
         }
         version
     }
 
-    fn insert(
-        &mut self,
-        (map, key): (&str, &str),
-        (version, value): (u64, Option<&str>),
-        timer: Option<Timer>,
-        journal: &mut Journal,
-    ) {
-        let (name, key): (Arc<str>, Arc<str>) = (map.into(), key.into());
+    fn insert(&mut self, map: Text, item: SavedItem, journal: &mut Journal) {
+        let SavedItem { key, version, value, timer } = item;
         let new_map = || MapState { horizon: self.horizon, ..MapState::default() };
-        let state = self.by_name.entry(name.clone()).or_insert_with(new_map);
-        let cost = |value: Option<&str>| value.map_or(0, |value| cost(&[map, &key, value]));
-        if let Some((old_version, old_value)) = state.items.remove(&key) {
-            state.by_version.remove(&old_version);
-            self.tombstones.remove(&old_version);
-            journal.bytes -= cost(old_value.as_deref());
+        let state = self.by_name.entry(map.clone()).or_insert_with(new_map);
+        if let Some(old) = state.items.remove(&key) {
+            state.by_version.remove(&old.version);
+            state.len -= usize::from(old.value.is_some());
+            self.tombstones.remove(&old.version);
+            journal.bytes -= cost_of(&map, &key, old.value.as_ref());
         }
-        journal.bytes += cost(value);
-        state.items.insert(key.clone(), (version, value.map(Arc::from)));
+        journal.bytes += cost_of(&map, &key, value.as_ref());
+        match value {
+            Some(_) => state.len += 1,
+            None => _ = self.tombstones.insert(version, map.clone()),
+        }
+        self.timers.set(&(map, key.clone()), timer.filter(|_| value.is_some()));
         state.by_version.insert(version, key.clone());
-        if value.is_none() {
-            self.tombstones.insert(version, name.clone());
-        }
-        self.timers.set(&(name, key), timer.filter(|_| value.is_some()));
+        state.items.insert(key, Item { version, value });
     }
 
     fn drop_oldest_tombstone(&mut self) {
@@ -104,71 +161,124 @@ impl Maps {
         }
     }
 
-    /// Removes the keys that have expired.
-    pub fn tick(&mut self, now_ms: u64, journal: &mut Journal) {
-        for (map, key) in self.timers.tick(now_ms) {
-            self.write((&map, &key), None, None, journal);
-        }
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        self.timers.next_tick_ms()
     }
 
-    /// Returns the next changes of a map or of one key, or `None` if there are none. See
-    /// `Query::Changes`. A client that is ahead of `revision` knows another cluster.
+    /// Returns the maps and the keys that have expired. The caller removes them.
+    pub fn tick(&mut self, now_ms: u64) -> Vec<(Text, Text)> {
+        self.timers.tick(now_ms)
+    }
+
+    /// Lets all watchers start again, because they may know writes that the backup lacks.
+    pub fn on_restore(&mut self, journal: &mut Journal) {
+        self.restored_at = journal.next_number();
+    }
+
+    /// Returns the next changes, or `None` if there are none. See `v2::Query::Changes`. A client that
+    /// is ahead of `revision` knows another cluster.
     pub fn changes(
         &self,
-        (map, key): (&str, Option<&str>),
+        (map, keys): (&str, Keys),
         (after, base): (u64, u64),
         revision: u64,
     ) -> Option<Page> {
         let empty = MapState { horizon: self.horizon, ..MapState::default() };
-        let state = self.by_name.get(map).unwrap_or(&empty);
-        let item = key.and_then(|key| state.items.get(key));
-        let horizon = if item.is_some() { 1 } else { state.horizon.max(1) };
-        let is_reset = !(horizon..=revision).contains(&after.max(base));
-        let (after, base) = if is_reset { (0, revision) } else { (after, base) };
-        let versions = match (key, item) {
-            (None, _) => (Bound::Excluded(after), Bound::Unbounded),
-            (_, Some(&(version, _))) if version > after => {
-                (Bound::Included(version), Bound::Included(version))
-            }
-            _ => (Bound::Excluded(revision), Bound::Unbounded),
+        let (state, known) = (self.by_name.get(map).unwrap_or(&empty), after.max(base));
+        let item = if let Keys::One(key) = keys { state.items.get(key) } else { None };
+        let horizon = match item {
+            // The client knows this write, so a loop of `get` and a watch still waits.
+            Some(item) if item.version == known => 0,
+            Some(_) => self.restored_at,
+            None => self.restored_at.max(state.horizon),
         };
-        let (mut items, mut bytes, mut last) = (Vec::new(), 0, after);
-        for (&version, key) in state.by_version.range(versions) {
+        let is_reset = !(horizon.max(1)..=revision).contains(&known);
+        let (after, base) = if is_reset { (0, revision) } else { (after, base) };
+        let mut page = Page { is_reset, after, base, has_more: false, items: Vec::new() };
+        let mut bytes = 0;
+        for key in state.changed_keys(keys, after) {
             if bytes >= PAGE_BYTES {
-                return Some((is_reset, last, base, true, items));
+                return Some(Page { has_more: true, ..page });
             }
-            let value = state.items[key].1.as_deref();
+            let Item { version, value } = state.items[key].clone();
             if value.is_some() || version > base {
-                (bytes, last) = (bytes + cost(&[key, value.unwrap_or_default()]), version);
-                items.push((key.to_string(), version, value.map(str::to_string)));
+                bytes += cost(&[key, value.as_deref().unwrap_or_default()]);
+                page.after = version;
+                page.items.push(Change { key: key.clone(), version, value });
             }
         }
-        (is_reset || !items.is_empty()).then_some((is_reset, revision, base, false, items))
+        let has_skipped_many = || {
+            matches!(keys, Keys::Prefix(prefix) if !prefix.is_empty())
+                && state.newer_keys(after).nth(MAX_SKIPPED).is_some()
+        };
+        (is_reset || !page.items.is_empty() || has_skipped_many())
+            .then_some(Page { after: revision, ..page })
     }
 
-    pub fn save(&self) -> Vec<SavedMap<&str>> {
+    pub fn save(&self) -> SavedMaps {
         let maps = self.by_name.iter().map(|(name, state)| {
-            let items = state.items.iter().map(|(key, (version, value))| {
-                let timer = self.timers.get(&(name.clone(), key.clone()));
-                (&**key, *version, value.as_deref(), timer)
+            let items = state.items.iter().map(|(key, item)| SavedItem {
+                key: key.clone(),
+                version: item.version,
+                value: item.value.clone(),
+                timer: self.timers.get(&(name.clone(), key.clone())),
             });
-            (&**name, state.horizon, items.collect())
+            SavedMap { name: name.clone(), horizon: state.horizon, items: items.collect() }
         });
-        maps.collect()
+        SavedMaps { horizon: self.horizon, restored_at: self.restored_at, maps: maps.collect() }
     }
 
     /// Returns `None` if the versions are not unique, or exceed the revision.
-    pub fn load(horizon: u64, saved: Vec<SavedMap<String>>, journal: &mut Journal) -> Option<Maps> {
-        let mut maps = Maps { horizon, ..Maps::default() };
-        for (name, horizon, items) in saved {
+    pub fn load(saved: SavedMaps, journal: &mut Journal) -> Option<Maps> {
+        let mut maps =
+            Maps { horizon: saved.horizon, restored_at: saved.restored_at, ..Maps::default() };
+        for SavedMap { name, horizon, items } in saved.maps {
             let state = MapState { horizon, ..MapState::default() };
-            maps.by_name.insert(name.as_str().into(), state).is_none().then_some(())?;
-            for (key, version, value, timer) in items {
-                let is_used = maps.by_name[&*name].by_version.contains_key(&version);
-                (!is_used && version <= journal.revision).then_some(())?;
-                maps.insert((&name, &key), (version, value.as_deref()), timer, journal);
+            maps.by_name.insert(name.clone(), state).is_none().then_some(())?;
+            for item in items {
+                let is_used = maps.by_name[&name].by_version.contains_key(&item.version);
+                (!is_used && item.version <= journal.revision).then_some(())?;
+                maps.insert(name.clone(), item, journal);
             }
         }
         Some(maps)
+    }
+}
+
+impl MapState {
+    fn with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a Text, &'a Item)> + Clone {
+        let items = self.items.range::<str, _>((Included(prefix), Unbounded));
+        items.take_while(move |(key, _)| key.starts_with(prefix))
+    }
+
+    fn newer_keys(&self, after: u64) -> impl Iterator<Item = &Text> + Clone {
+        self.by_version.range((Excluded(after), Unbounded)).map(|(_, key)| key)
+    }
+
+    /// Returns the keys that have changed after a version, in the order of their versions. It visits
+    /// the keys of the prefix or the changed keys of the map, whichever are fewer.
+    fn changed_keys<'a>(
+        &'a self,
+        keys: Keys<'a>,
+        after: u64,
+    ) -> Box<dyn Iterator<Item = &'a Text> + 'a> {
+        let mut items = match keys {
+            Keys::One(key) => Vec::from_iter(self.items.get_key_value(key)),
+            Keys::Prefix("") => return Box::new(self.newer_keys(after)),
+            Keys::Prefix(prefix) => {
+                let (newer, matching) = (self.newer_keys(after), self.with_prefix(prefix));
+                let fewer = newer.clone().zip(matching.clone()).take(MAX_SORTED).count();
+                if matching.clone().nth(fewer).is_some() {
+                    return Box::new(newer.filter(move |key| key.starts_with(prefix)));
+                }
+                matching.collect()
+            }
+        };
+        items.retain(|(_, item)| item.version > after);
+        items.sort_unstable_by_key(|(_, item)| item.version);
+        Box::new(items.into_iter().map(|(key, _)| key))
     }
 }

@@ -1,11 +1,23 @@
-//! Periods of cluster time, for keys that expire and for leases.
+//! Periods of cluster time, for keys that expire, leases and delays.
 //!
 //! A period begins with the next tick, because the last one may have been long ago.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The length of a period, and its end unless it has not begun, in milliseconds.
-pub(super) type Timer = (u64, Option<u64>);
+record! {
+    #[derive(Copy)]
+    pub struct Timer {
+        pub length_ms: u64,
+        /// `None` until it begins.
+        pub end_ms: Option<u64>,
+    }
+}
+
+impl Timer {
+    pub fn new(length_ms: u64) -> Timer {
+        Timer { length_ms, end_ms: None }
+    }
+}
 
 #[derive(Clone)]
 pub(super) struct Timers<K> {
@@ -21,19 +33,28 @@ impl<K> Default for Timers<K> {
 }
 
 impl<K: Ord + Clone> Timers<K> {
+    pub fn len(&self) -> usize {
+        self.by_key.len()
+    }
+
     pub fn get(&self, key: &K) -> Option<Timer> {
         self.by_key.get(key).copied()
     }
 
     /// Replaces or removes the timer of a key.
     pub fn set(&mut self, key: &K, timer: Option<Timer>) {
-        if let Some((_, end)) = self.by_key.remove(key) {
-            self.by_end.remove(&(end, key.clone()));
+        if let Some(old) = self.by_key.remove(key) {
+            self.by_end.remove(&(old.end_ms, key.clone()));
         }
         if let Some(timer) = timer {
             self.by_key.insert(key.clone(), timer);
-            self.by_end.insert((timer.1, key.clone()));
+            self.by_end.insert((timer.end_ms, key.clone()));
         }
+    }
+
+    /// Returns the cluster time at which a tick begins or ends a period.
+    pub fn next_tick_ms(&self) -> Option<u64> {
+        self.by_end.first().map(|(end_ms, _)| end_ms.unwrap_or(0))
     }
 
     /// Begins the new periods. Removes and returns those that have ended.
@@ -42,7 +63,8 @@ impl<K: Ord + Clone> Timers<K> {
         while let Some((end, key)) = self.by_end.first().filter(|it| it.0 <= Some(now_ms)).cloned()
         {
             // `now_ms` is rounded down, so a period gets one more millisecond.
-            let begin = |(ms, _): Timer| (ms, Some((now_ms + 1).saturating_add(ms)));
+            let begin =
+                |it: Timer| Timer { end_ms: Some((now_ms + 1).saturating_add(it.length_ms)), ..it };
             self.set(&key, self.get(&key).filter(|_| end.is_none()).map(begin));
             ended.extend(end.map(|_| key));
         }
