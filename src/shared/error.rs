@@ -36,6 +36,16 @@ pub enum Error {
     },
 }
 
+impl Error {
+    /// Returns whether the cluster has not answered, so that a later call may succeed. A write may
+    /// still have taken effect. It is `false` after the node has stopped, or the client was closed.
+    pub fn is_outage(&self) -> bool {
+        let Error::Request(error) = self else { return false };
+        error.is_retryable()
+            || matches!(error, RequestError::Unknown | RequestError::NoReply { .. })
+    }
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

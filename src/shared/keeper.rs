@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
-use crate::{RequestError, Status, monotonic_time};
+use crate::{Status, monotonic_time};
 
 use super::claim::{self, Claim};
 use super::connection::Connection;
@@ -125,7 +125,7 @@ impl Keeper {
                 Poll::Pending => return Some(Duty::Release { claim, release, sent }),
                 // A lease ends by itself, so it need not keep a dropped client running.
                 Poll::Ready(Err(error))
-                    if may_repeat(&error) && (has_client || !claim.has_lease()) =>
+                    if error.is_outage() && (has_client || !claim.has_lease()) =>
                 {
                     return Some(Duty::release(&claim, release));
                 }
@@ -181,7 +181,7 @@ impl Keeper {
 fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
     let (connection, claims) = (connection.clone(), claims.to_vec());
     Operation::start(async move {
-        if claim::renew(connection, claims.clone()).await.is_err_and(|error| !may_repeat(&error)) {
+        if claim::renew(connection, claims.clone()).await.is_err_and(|error| !error.is_outage()) {
             claims.iter().for_each(|claim| claim.update(Tenure::on_ended));
         }
         Ok(())
@@ -190,11 +190,6 @@ fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
 
 fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
     Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
-}
-
-fn may_repeat(error: &Error) -> bool {
-    let Error::Request(error) = error else { return false };
-    error.is_retryable() || matches!(error, RequestError::Unknown | RequestError::NoReply { .. })
 }
 
 /// Starts the thread. It ends when all senders are dropped and no duty is left.

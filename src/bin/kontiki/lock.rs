@@ -17,7 +17,7 @@ use crate::requests::{SHORT_REQUEST_TIME, Session};
 use crate::target::Target;
 
 pub const EXIT_CODES: &str = "\
-The command receives the fencing token in KONTIKI_LOCK_TOKEN. The voters need tick_ms.
+The command receives the fencing token in KONTIKI_LOCK_TOKEN.
 Without --timeout, the wait for the lock has no limit as long as the cluster answers.
 
 Signals are passed on to the command. The lock is kept while the command is stopped, and after a

@@ -132,7 +132,7 @@ enum Command {
         /// The value as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
-        /// Remove the key after this time, unless it is written again. The voters need tick_ms
+        /// Remove the key after this time, unless it is written again
         #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: Option<Duration>,
         /// Exit with 4 unless the key has this version. 0 means that the key is missing
