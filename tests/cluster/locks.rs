@@ -143,13 +143,16 @@ fn a_failed_attempt_has_left_the_queue_when_it_returns() {
             let state = Client::<Shared>::new(cluster.node(0)).query(|it| it.snapshot().unwrap());
             serde_json::from_slice::<Value>(&state.wait().unwrap()).unwrap()
         };
-        let claim_count = || state()[1][6][0].as_array().unwrap().len();
-        let revision = state()[1][0].clone();
+        let [claims, revision] =
+            if level == 2 { ["/1/6/0", "/1/0"] } else { ["/1/claims", "/1/revision"] };
+        let claim_count = || state().pointer(claims).unwrap().as_array().unwrap().len();
+        let revision = || state().pointer(revision).unwrap().clone();
+        let before = revision();
         let lock = remote(&cluster).lock("lock");
         for _ in 0..2 {
             assert!(lock.try_acquire().wait().unwrap().is_none());
         }
-        assert_eq!(state()[1][0], revision, "a refused attempt has received a ticket");
+        assert_eq!(revision(), before, "a refused attempt has received a ticket");
         let impatient = remote(&cluster).within(ms(100));
         assert_eq!(impatient.lock("lock").acquire().wait().err(), Some(Error::TimedOut));
         assert_eq!(claim_count(), 1);
@@ -191,7 +194,7 @@ fn a_lock_from_before_an_upgrade_gets_its_delay() {
     until("the delay of the member", || {
         let state = Client::<Shared>::new(cluster.node(0)).query(|it| it.snapshot().unwrap());
         let state: Value = serde_json::from_slice(&state.wait().unwrap()).unwrap();
-        state[2]["delays"]["members"][&cluster.names[1]] == 3_000
+        state[1]["delays"]["members"][&cluster.names[1]] == 3_000
     });
     assert_eq!(guard.release().wait(), Ok(()));
 }

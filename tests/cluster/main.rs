@@ -25,6 +25,7 @@ mod persistent_machines;
 mod priorities;
 mod released_data;
 mod released_states;
+mod released_structures;
 mod remote;
 mod remote_identity;
 mod remote_lifetime;
@@ -40,6 +41,7 @@ mod snapshots;
 mod splits;
 mod state_machine;
 #[cfg(target_os = "linux")]
+mod structures;
 mod syncs;
 mod ticks;
 mod transfers;

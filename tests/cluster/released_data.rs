@@ -37,7 +37,7 @@ fn list(directory: &Path) -> Vec<PathBuf> {
 
 /// Describes the files of a node as text. For each file, a line contains its name and length. Each
 /// further line contains the position of a block and its bytes.
-fn describe(directory: &Path) -> String {
+pub fn describe(directory: &Path) -> String {
     let mut text = String::new();
     for file in list(directory) {
         let bytes = fs::read(&file).expect("a readable file");

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use kontiki::shared::{Error, MAX_NAME_BYTES, MAX_VALUE_BYTES, MAX_WAITS, Shared, SharedClient};
-use kontiki::{BoxError, Client, Codec, Config, Entry, Fatal, Remote, Replicated, Request};
-use kontiki::{Liveness, RequestError, StateMachine, Topic, Watch};
+use kontiki::{BoxError, Client, Config, Entry, Fatal, Remote, Replicated, Request};
+use kontiki::{RequestError, StateMachine, Topic, Watch};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -52,7 +51,8 @@ fn a_map_has_versions_at_members_and_at_remote_clients() {
 
 #[test]
 fn limits_and_missing_ticks_are_clear_errors() {
-    let node = start_node(&single_node_config().state_machine(|_| Shared::default()), "single");
+    let config = single_node_config().with(json!({ "max_feature_level": 2 })).unwrap();
+    let node = start_node(&config.state_machine(|_| Shared::default()), "single");
     let shared = SharedClient::new(&node);
     let map = shared.map::<String>("map");
     let quotes = "\"".repeat(MAX_VALUE_BYTES / 2 - 1);
@@ -198,7 +198,7 @@ fn a_job_returns_to_its_place_unless_it_is_done() {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Sum(i64);
+pub struct Sum(pub i64);
 
 impl Replicated for Sum {
     type Command = i64;
@@ -300,50 +300,4 @@ fn a_watch_is_answered_after_a_snapshot_was_restored() {
     (0..200).for_each(|value| _ = map.put("other", &value).wait().unwrap());
     cluster.relay().heal();
     assert_eq!(watch.wait().unwrap().value[0][4][0][0], "key");
-}
-
-/// Applies ticks, failures of members and commands, and checks the replies.
-fn replay(script: &str) -> Shared {
-    let mut state = Shared::default();
-    for line in script.lines() {
-        if let Some(millis) = line.strip_prefix("tick ") {
-            Replicated::on_tick(&mut state, Duration::from_millis(millis.parse().unwrap()), 1);
-        } else if let Some(member) = line.strip_prefix("down ") {
-            Replicated::on_liveness_change(&mut state, member, Liveness::new(false, 1));
-        } else {
-            let (command, expected) = line.split_once(" => ").unwrap();
-            let decoded = <Shared as Replicated>::Command::decode(command.as_bytes()).unwrap();
-            assert_eq!(decoded.encode().unwrap(), command.as_bytes());
-            let reply = Replicated::apply(&mut state, decoded, &Entry::new(1, 1, &()).unwrap());
-            assert_eq!(json!(reply.unwrap()).to_string(), expected, "{command}");
-        }
-    }
-    state
-}
-
-#[test]
-fn the_commands_and_snapshots_of_version_2_keep_their_meaning() {
-    let snapshot = include_str!("../shared/format_2/snapshot.json");
-    let mut restored = Shared::default();
-    restored.restore(snapshot.as_bytes()).unwrap();
-    for state in [replay(include_str!("../shared/format_2/commands.txt")), restored] {
-        assert_eq!(String::from_utf8(state.snapshot().unwrap()).unwrap(), snapshot);
-    }
-}
-
-/// The files in `tests/shared/format_1` never change.
-#[test]
-fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
-    let snapshot = include_str!("../shared/format_1/snapshot.json");
-    let state = replay(include_str!("../shared/format_1/commands.txt"));
-    assert_eq!(String::from_utf8(state.snapshot().unwrap()).unwrap(), snapshot);
-
-    let length = (snapshot.len() as u64).to_le_bytes();
-    let combined =
-        [b"\xc1\xc1kontiki.combined.1", &length[..], snapshot.as_bytes(), b"42"].concat();
-    let mut state = Shared::with(Sum(0));
-    state.restore(&combined).unwrap();
-    assert_eq!((state.snapshot().unwrap(), state.query(&Value::Null)), (combined, json!(42)));
-    let newer = Shared::default().restore(snapshot.replacen("[1,", "[3,", 1).as_bytes());
-    assert!(newer.unwrap_err().to_string().contains("not version 3"));
 }

@@ -277,8 +277,18 @@ fn only_no_delay_takes_the_lock_of_a_failed_member_at_once() {
 }
 
 #[test]
-fn leases_and_expiry_name_the_missing_key_of_the_config() {
+fn leases_and_expiry_work_without_a_key_in_the_config() {
     let site = Site::with(json!({}), |config| config.state_machine(|_| Shared::default()));
+    site.run("lock job -- true", 0);
+    site.run("put map key 1 --ttl 0.1", 0);
+    let map = SharedClient::new(&site.node).map::<u8>("map");
+    until("the expiry", || map.get("key").wait() == Ok(None));
+}
+
+#[test]
+fn leases_and_expiry_name_the_missing_key_below_level_3() {
+    let keys = json!({ "max_feature_level": 2 });
+    let site = Site::with(keys, |config| config.state_machine(|_| Shared::default()));
     assert_contains(&site.run("lock job -- true", 125), "tick_ms");
     assert_contains(&site.run("put map key 1 --ttl 5", 1), "tick_ms");
     site.run("get map key", 4);
