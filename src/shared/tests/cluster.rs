@@ -8,14 +8,15 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::shared::Shared;
-use crate::shared::format::{Action, ClaimId, Command, Query, refusal};
-use crate::{Entry, Liveness, Replicated, Restorable, Watch};
+use crate::shared::format::v2::{Action, Query};
+use crate::shared::format::{self, ClaimId, Command, FORMAT_2_LEVEL, Message, refusal, v1};
+use crate::{Liveness, Replicated, Restorable, Watch};
 
 use super::{STEP_MS, World};
 
 #[derive(Clone)]
 pub enum Request {
-    Command(Action),
+    Command(Command),
     Ask(Query),
     /// Reads a node that can be behind, and returns `[]` instead of waiting.
     Watch(Query),
@@ -26,7 +27,7 @@ pub enum Request {
 pub type Mailbox = Rc<Cell<Option<(u64, Value)>>>;
 
 enum LogEntry {
-    Command(Action, Mailbox),
+    Command(Command, Mailbox),
     Tick(u64),
     Liveness { member: String, boot_id: u64, up: bool, has_stopped: bool },
 }
@@ -92,12 +93,12 @@ impl Cluster {
                     self.append(world, LogEntry::Command(action, mailbox));
                     continue;
                 }
-                Request::Ask(query) => self.state.on_query(&query.encode()).unwrap(),
-                Request::Watch(query) => match self.follower.on_watch(&query.encode()).unwrap() {
+                Request::Ask(query) => self.state.on_query(&encode(query)).unwrap(),
+                Request::Watch(query) => match self.follower.on_watch(&encode(query)).unwrap() {
                     Watch::Answer(answer) => answer,
                     Watch::Wait(_) => json!([]),
                 },
-                Request::Confirm(id) => json!(self.state.has_claim(id)),
+                Request::Confirm(id) => json!([self.state.has_claim(id)]),
             };
             mailbox.set(Some((now + world.latency(), reply)));
         }
@@ -108,7 +109,8 @@ impl Cluster {
         if world.chance(100) {
             self.follower = self.state.clone();
         }
-        if world.chance(10) {
+        // A snapshot has format 1 before the first claim.
+        if !self.received_jobs.is_empty() && world.chance(10) {
             self.check_jobs();
             let snapshot = std::mem::take(&mut self.state).save_snapshot().unwrap();
             self.state.load_snapshot(&snapshot).unwrap();
@@ -121,8 +123,7 @@ impl Cluster {
         match entry {
             LogEntry::Tick(ms) => self.state.on_tick(Duration::from_millis(ms), self.index),
             LogEntry::Command(action, mailbox) => {
-                let entry = Entry::new(self.index, 1, &()).unwrap();
-                let reply = match self.state.apply(Command(action.clone()), &entry).unwrap() {
+                let reply = match self.state.execute(action.clone(), FORMAT_2_LEVEL) {
                     Err((reason, _)) if reason == refusal::OLD_SESSION => json!(reason),
                     reply => reply.unwrap(),
                 };
@@ -151,37 +152,43 @@ impl Cluster {
         self.state.take_changes();
     }
 
-    fn record(&mut self, world: &World, action: Action, reply: &Value, is_awaited: bool) {
-        match action {
-            Action::Push { job, .. } => _ = self.open_jobs.insert(job),
-            Action::Release { id, is_done: true } if reply == true => {
+    fn record(&mut self, world: &World, action: Command, reply: &Value, is_awaited: bool) {
+        match action.0 {
+            Message::V1(v1::Action::Push { job, .. }) => _ = self.open_jobs.insert(job.to_string()),
+            Message::V1(v1::Action::Release { id, is_done: true }) if reply == true => {
                 let job = &self.received_jobs[&id];
                 assert!(self.open_jobs.remove(job), "the job {job} is removed twice");
                 world.count("done jobs");
             }
-            Action::Claim { .. } | Action::Lock { .. } if !is_awaited => {
+            Message::V2(Action::Claim { .. }) if !is_awaited => {
                 world.count("unknown but applied");
             }
             _ => {}
         }
     }
 
-    /// Returns the claims and the jobs without a worker, as a snapshot contains them.
-    fn saved(&self) -> (Vec<Value>, Vec<Value>) {
-        let mut snapshot: Value =
-            serde_json::from_slice(&self.state.save_snapshot().unwrap()).unwrap();
-        serde_json::from_value(snapshot[1][6].take()).unwrap()
+    /// Returns the fields of a snapshot.
+    fn saved(&self) -> Value {
+        serde_json::from_slice::<Value>(&self.state.save_snapshot().unwrap()).unwrap()[1].take()
     }
 
     pub fn saved_claims(&self) -> Vec<Value> {
-        self.saved().0
+        list(&self.saved()["claims"]).cloned().collect()
     }
 
     fn check_jobs(&self) {
-        let (claims, waiting) = self.saved();
-        let jobs = claims.iter().map(|claim| &claim[7][1]).chain(waiting.iter().map(|job| &job[2]));
-        let mut jobs = Vec::from_iter(jobs.filter_map(Value::as_str));
+        let saved = self.saved();
+        let jobs = list(&saved["claims"]).map(|it| &it["claim"]).chain(list(&saved["jobs"]));
+        let mut jobs = Vec::from_iter(jobs.filter_map(|it| it["job"]["value"].as_str()));
         jobs.sort_unstable();
         assert_eq!(jobs, Vec::from_iter(&self.open_jobs), "the state has lost or gained a job");
     }
+}
+
+fn encode(query: Query) -> Value {
+    json!(format::Query::from(query))
+}
+
+fn list(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().expect("a list").iter()
 }

@@ -15,9 +15,9 @@ use serde_core::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 
 use crate::shared::connection::millis;
-use crate::shared::format::{
-    Action, ClaimId, ClaimState, Holder, LockState, Query, Target, refusal,
-};
+use crate::shared::format::v2::{Action, ClaimState, Holder, Query, Target};
+use crate::shared::format::{ClaimId, Command, Message, Text, refusal, v1};
+use crate::shared::keeper::Release;
 use crate::shared::tenure::{Limits, Start, Step, Tenure};
 
 use super::World;
@@ -50,7 +50,7 @@ pub struct Process {
     last_command_arrives_at: Cell<u64>,
     threads: RefCell<Vec<Task>>,
     duties: RefCell<Vec<Task>>,
-    locks: RefCell<BTreeMap<ClaimId, (String, Weak<Claim>)>>,
+    locks: RefCell<BTreeMap<ClaimId, (Text, Weak<Claim>)>>,
 }
 
 pub struct Claim {
@@ -59,11 +59,14 @@ pub struct Claim {
     member_token: Option<u64>,
     tenure: RefCell<Tenure>,
     is_confirming: Cell<bool>,
+    /// Whether the keeper has removed it from its claims.
+    is_forgotten: Cell<bool>,
 }
 
 pub struct OwnedClaim {
     pub claim: Rc<Claim>,
     pub token: u64,
+    is_started: bool,
     is_gone: bool,
 }
 
@@ -152,7 +155,7 @@ impl Process {
         self.member_token.set(self.cluster.borrow().fencing_token(&self.name, self.boot_id));
     }
 
-    pub fn held_locks(&self) -> Vec<String> {
+    pub fn held_locks(&self) -> Vec<Text> {
         let mut locks = self.locks.borrow_mut();
         locks.retain(|_, (_, claim)| claim.strong_count() > 0);
         let held = locks.values().filter(|(_, it)| !it.upgrade().unwrap().time_left().is_zero());
@@ -182,7 +185,7 @@ impl Process {
         let mut at = world.now.get().max(self.cut_off_until.get()) + world.latency();
         let network = &mut self.cluster.borrow_mut().network;
         match request {
-            Request::Command(Action::Renew { .. }) => {
+            Request::Command(Command(Message::V2(Action::Renew { .. }))) => {
                 while world.fault(100) {
                     network.push((world.soon(3_000), request.clone(), Rc::clone(&mailbox)));
                 }
@@ -210,8 +213,8 @@ impl Process {
         self.before(self.world.now.get() + REQUEST_TIMEOUT_MS, reply).await
     }
 
-    pub async fn command(&self, action: Action) -> Result<Value, Error> {
-        self.receive(self.send(Request::Command(action))).await
+    pub async fn command(&self, action: impl Into<Command>) -> Result<Value, Error> {
+        self.receive(self.send(Request::Command(action.into()))).await
     }
 
     async fn watch<T: DeserializeOwned>(&self, query: Query) -> Option<T> {
@@ -247,26 +250,26 @@ impl Process {
     pub async fn acquire(
         self: &Rc<Self>,
         target: &Target,
-        may_wait: bool,
         ends_at: u64,
-    ) -> Result<OwnedClaim, Error> {
+    ) -> Result<(OwnedClaim, ClaimState), Error> {
         loop {
             let (holder, member_token) = self.holder(ends_at).await?;
             let id = (0, self.world.count("claims"));
             let tenure =
                 Tenure::new(self.limits(), Duration::from_millis(self.world.now.get())).into();
-            let (process, is_confirming) = (Rc::clone(self), Cell::new(false));
-            let claim = Rc::new(Claim { id, process, member_token, tenure, is_confirming });
-            if target.is_lock {
-                self.locks.borrow_mut().insert(id, (target.name.clone(), Rc::downgrade(&claim)));
+            let (process, (is_confirming, is_forgotten)) = (Rc::clone(self), Default::default());
+            let claim =
+                Rc::new(Claim { id, process, member_token, tenure, is_confirming, is_forgotten });
+            if let Target::Lock { name, .. } = target {
+                self.locks.borrow_mut().insert(id, (name.clone(), Rc::downgrade(&claim)));
             }
-            let mut owned = OwnedClaim { claim, token: 0, is_gone: false };
-            match self.attempt(&mut owned, (target.clone(), holder), may_wait, ends_at).await {
-                Ok(true) => return Ok(owned),
-                Ok(false) => {}
+            let mut owned = OwnedClaim { claim, token: 0, is_started: false, is_gone: false };
+            match self.attempt(&mut owned, (target, holder), ends_at).await {
+                Ok(Some(state)) => return Ok((owned, state)),
+                Ok(None) => {}
                 Err(Error::TimedOut) => {
                     self.world.count("timed out waits");
-                    let _ = owned.send_release(false).await;
+                    let _ = owned.send_release(Release::Unused).await;
                     return Err(Error::TimedOut);
                 }
                 Err(error) => return Err(error),
@@ -277,9 +280,12 @@ impl Process {
     async fn holder(&self, ends_at: u64) -> Result<(Holder, Option<u64>), Error> {
         loop {
             match (self.lease_ms, self.session.get(), self.member_token.get()) {
-                (Some(lease_ms), ..) => return Ok((Holder::Lease(lease_ms), None)),
+                (Some(ttl_ms), ..) => return Ok((Holder::Lease { ttl_ms }, None)),
                 (_, Some(session), token @ Some(_)) => {
-                    return Ok((Holder::Member(self.name.clone(), session), token));
+                    return Ok((
+                        Holder::Member { name: self.name.as_str().into(), session },
+                        token,
+                    ));
                 }
                 (_, Some(_), None) => {
                     self.session.set(None);
@@ -287,8 +293,8 @@ impl Process {
                     self.sleep_until(self.world.now.get() + 50).await;
                 }
                 (_, None, _) => {
-                    let delay_ms = Some(millis(self.limits().total()));
-                    let join = Action::Join { member: self.name.clone(), delay_ms };
+                    let delay_ms = millis(self.limits().total());
+                    let join = Action::Join { member: self.name.as_str().into(), delay_ms };
                     self.session.set(self.command(join).await?.as_u64());
                     // A member replies only after it has applied the command itself.
                     self.update_status();
@@ -297,51 +303,44 @@ impl Process {
         }
     }
 
-    /// Returns `false` if the session or the lease has ended meanwhile.
+    /// Returns `None` if the session or the lease has ended meanwhile.
     async fn attempt(
         &self,
         owned: &mut OwnedClaim,
-        (target, holder): (Target, Holder),
-        may_wait: bool,
+        (target, holder): (&Target, Holder),
         ends_at: u64,
-    ) -> Result<bool, Error> {
-        let (claim, id) = (&owned.claim, owned.claim.id);
-        let action = match target.is_lock {
-            true => Action::Lock { id, name: target.name.clone(), holder, may_wait },
-            false => Action::Claim { id, target: target.clone(), holder },
-        };
-        let reply = self.command(action).await?;
-        let (mut state, mut delay_ms): (ClaimState, _) = if reply == refusal::OLD_SESSION {
+    ) -> Result<Option<ClaimState>, Error> {
+        let (claim, id, label) = (&owned.claim, owned.claim.id, self.name.as_str().into());
+        let reply =
+            self.command(Action::Claim { id, target: target.clone(), holder, label }).await?;
+        if reply == refusal::OLD_SESSION {
             self.session.set(None);
             owned.is_gone = true;
-            return Ok(false);
-        } else if reply.is_null() {
+            return Ok(None);
+        }
+        let Some(mut state): Option<ClaimState> = from_value(reply).unwrap() else {
             owned.is_gone = true;
             return Err(Error::TimedOut);
-        } else if target.is_lock {
-            let lock = LockState::decode(reply).unwrap();
-            ((lock.ticket, lock.token, None), Some(lock.delay_ms))
-        } else {
-            (from_value(reply).unwrap(), None)
         };
         if self.lease_ms.is_some() {
             self.add_duty(Rc::clone(claim).keep());
         }
-        if let (ticket, None, _) = state {
-            let query = Query::Claim { id, ticket, token: None };
-            let Some(granted) = self.until(query, ends_at).await? else { return Ok(false) };
-            (state, delay_ms) = (granted, None);
+        if state.token.is_none() {
+            let query = Query::Claim { id, ticket: state.ticket };
+            let Some(granted) = self.until(query, ends_at).await? else { return Ok(None) };
+            state = granted;
         }
         if self.lease_ms.is_none() {
             self.add_duty(Rc::clone(claim).keep());
         }
-        let (_, token, job) = state;
-        owned.token = token.unwrap();
-        match job {
-            Some(job) => self.record_job(id, job),
-            None => owned.wait_for_former_owner(target.name, delay_ms, ends_at).await?,
+        owned.token = state.token.unwrap();
+        if let Some(job) = &state.job {
+            self.record_job(id, job.to_string());
         }
-        owned.start(ends_at).await
+        if let Target::Lock { name, .. } = target {
+            owned.wait_for_former_owner(name, state.delay_ms, ends_at).await?;
+        }
+        Ok(owned.start(ends_at).await?.then_some(state))
     }
 
     fn record_job(&self, id: ClaimId, job: String) {
@@ -356,16 +355,12 @@ impl Process {
 impl OwnedClaim {
     async fn wait_for_former_owner(
         &self,
-        lock: String,
-        delay_ms: Option<u64>,
+        lock: &Text,
+        mut known_ms: u64,
         ends_at: u64,
     ) -> Result<(), Error> {
         let (process, token) = (&self.claim.process, self.token);
         let query = |known_ms| Query::Delay { lock: lock.clone(), token, known_ms };
-        let mut known_ms = match delay_ms {
-            Some(delay_ms) => delay_ms,
-            None => process.until(query(None), ends_at).await?,
-        };
         let at = process.world.now.get() + known_ms;
         if known_ms > 0 {
             process.world.count("lock delays");
@@ -373,7 +368,7 @@ impl OwnedClaim {
                 (Rc::clone(process), Action::EndDelay { lock: lock.clone(), token });
             process.add_duty(async move {
                 keeper.sleep_until(at).await;
-                keeper.send(Request::Command(end));
+                keeper.send(Request::Command(end.into()));
             });
         }
         while known_ms > 0 && process.world.now.get() < at {
@@ -384,11 +379,11 @@ impl OwnedClaim {
         Ok(())
     }
 
-    async fn start(&self, ends_at: u64) -> Result<bool, Error> {
+    async fn start(&mut self, ends_at: u64) -> Result<bool, Error> {
         let (process, mut is_just_confirmed) = (&self.claim.process, false);
         loop {
             match self.claim.update(|tenure, now| tenure.start(is_just_confirmed, now)) {
-                Start::Started => return Ok(true),
+                Start::Started => break,
                 Start::HasEnded => return process.check_time(ends_at).map(|()| false),
                 Start::NeedsConfirmation if is_just_confirmed => process.check_time(ends_at)?,
                 Start::NeedsConfirmation => {}
@@ -396,16 +391,18 @@ impl OwnedClaim {
             self.claim.confirm().await?;
             is_just_confirmed = true;
         }
+        self.is_started = true;
+        Ok(true)
     }
 
-    pub async fn release(mut self, is_done: bool) -> Result<(), Error> {
-        if self.claim.time_left().is_zero() { Ok(()) } else { self.send_release(is_done).await }
+    pub async fn release(mut self, release: Release) -> Result<(), Error> {
+        if self.claim.time_left().is_zero() { Ok(()) } else { self.send_release(release).await }
     }
 
-    async fn send_release(&mut self, is_done: bool) -> Result<(), Error> {
+    async fn send_release(&mut self, release: Release) -> Result<(), Error> {
         self.claim.update(Tenure::on_releasing);
         if !self.is_gone {
-            self.claim.process.command(Action::Release { id: self.claim.id, is_done }).await?;
+            self.claim.process.command(self.claim.release_command(release)).await?;
         }
         self.is_gone = true;
         Ok(())
@@ -415,14 +412,15 @@ impl OwnedClaim {
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
         self.claim.update(Tenure::on_releasing);
+        let release = if self.is_started { Release::NotDone } else { Release::Unused };
         match self.is_gone {
-            true => self.claim.tenure.borrow_mut().on_released(),
-            false => Rc::clone(&self.claim).release(),
+            true => self.claim.is_forgotten.set(true),
+            false => Rc::clone(&self.claim).release(release),
         }
     }
 }
 
-/// The steps of `Claim` and of the keeper. Here, each claim of a member has its own confirmations.
+/// The steps of `Claim` and of the keeper. Here, each claim has its own confirmations.
 impl Claim {
     fn update<T>(&self, function: impl FnOnce(&mut Tenure, Duration) -> T) -> T {
         function(&mut self.tenure.borrow_mut(), Duration::from_millis(self.process.world.now.get()))
@@ -445,17 +443,17 @@ impl Claim {
         let sent_at = Duration::from_millis(self.process.world.now.get());
         let request = match self.member_token {
             Some(_) => Request::Confirm(self.id),
-            None => Request::Command(Action::Renew { id: self.id }),
+            None => Request::Command(Action::Renew { ids: vec![self.id] }.into()),
         };
-        match self.process.receive(self.process.send(request)).await? {
-            true => self.update(|tenure, now| tenure.on_confirmed(sent_at, now)),
-            false => self.update(Tenure::on_ended),
+        match self.process.receive::<[bool; 1]>(self.process.send(request)).await? {
+            [true] => self.update(|tenure, now| tenure.on_confirmed(sent_at, now)),
+            [false] => self.update(Tenure::on_ended),
         }
         Ok(())
     }
 
     async fn keep(self: Rc<Self>) {
-        loop {
+        while !self.is_forgotten.get() {
             if self.has_old_token() {
                 self.update(Tenure::on_ended);
             }
@@ -468,22 +466,30 @@ impl Claim {
                     });
                 }
                 Step::Confirm | Step::Wait => {}
-                Step::Release => return self.release(),
+                Step::Release => return self.release(Release::NotDone),
                 Step::Forget => return,
             }
             self.process.sleep_until(self.process.world.now.get() + 1).await;
         }
     }
 
+    fn release_command(&self, release: Release) -> Command {
+        let id = self.id;
+        match release {
+            Release::Unused => Action::Withdraw { id }.into(),
+            _ => v1::Action::Release { id, is_done: matches!(release, Release::Done) }.into(),
+        }
+    }
+
     /// Sends a release at once, and repeats it until it is committed.
-    fn release(self: Rc<Self>) {
-        let release = Request::Command(Action::Release { id: self.id, is_done: false });
+    fn release(self: Rc<Self>, release: Release) {
+        let release = Request::Command(self.release_command(release));
         let (process, mut sent) = (Rc::clone(&self.process), self.process.send(release.clone()));
         Rc::clone(&process).add_duty(async move {
             while process.receive::<bool>(sent).await.is_err() {
                 sent = process.send(release.clone());
             }
-            self.tenure.borrow_mut().on_released();
+            self.is_forgotten.set(true);
         });
     }
 }
