@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of leases in one renewal, which then has about 11 kB.
 const MAX_RENEWED: usize = 256;
 
-/// What the program has done with a claim that ends.
+/// The way in which a claim ends.
 #[derive(Clone, Copy)]
 pub(super) enum Release {
     Done,

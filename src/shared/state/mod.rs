@@ -59,7 +59,7 @@ pub struct Shared {
     delays: Delays,
 }
 
-/// What the end of a claim means for its job.
+/// The effect that the end of a claim has on its job.
 #[derive(Clone, Copy)]
 enum End {
     Done,
