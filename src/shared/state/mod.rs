@@ -99,13 +99,7 @@ impl Shared {
     }
 
     fn execute_v1(&mut self, action: v1::Action, level: u32) -> Reply {
-        // An older leader writes ticks only with `tick_ms`.
-        let has_time = self.has_ticks || level >= FORMAT_2_LEVEL;
-        let check_time = |is_needed: bool| match is_needed && !has_time {
-            true => Err(refuse(refusal::NO_TICKS, "")),
-            false => Ok(()),
-        };
-        let (id, claim, holder) = match action {
+        Ok(match action {
             v1::Action::Write { map, key, value, expected, ttl_ms } => {
                 let (version, old) = self.maps.get(&map, &key).unzip();
                 let is_expected = expected.is_none_or(|it| it == version.unwrap_or(0));
@@ -114,38 +108,32 @@ impl Shared {
                 }
                 let cost = |value| maps::cost_of(&map, &key, value);
                 self.journal.check_room(cost(value.as_ref()), cost(old))?;
-                check_time(ttl_ms.is_some())?;
-                return Ok(self.write((map, key), value, ttl_ms).into());
+                ttl_ms.map_or(Ok(()), |_| self.check_ticks(level))?;
+                self.write((map, key), value, ttl_ms).into()
             }
             v1::Action::Add { counter, amount } => {
                 let old = self.counters.get(&counter);
                 let (sum, cost) = (counters::sum(old, amount)?, counters::cost_of);
                 self.journal.check_room(cost(&counter, sum), cost(&counter, old))?;
                 self.counters.set(counter, sum, &mut self.journal);
-                return Ok(sum.into());
+                sum.into()
             }
             v1::Action::Push { queue, job } => {
                 self.journal.check_room(queues::cost_of(&queue, &job), 0)?;
-                return Ok(self.push(queue, job, 0).into());
+                self.push(queue, job, 0).into()
             }
-            v1::Action::Join { member } => return self.join(member),
-            v1::Action::Renew { id } => return Ok(self.claims.renew(id).into()),
-            v1::Action::Release { id, is_done } => {
-                return Ok(self.release(id, if is_done { End::Done } else { End::Failed }).into());
-            }
+            v1::Action::Join { member } => self.join(member)?,
             v1::Action::Lock { id, name, holder } => {
-                (id, Claim::new(StructureKind::Lock, name), holder.0)
+                self.claim_v1(id, Claim::new(StructureKind::Lock, name), holder.0, level)?
             }
             v1::Action::Take { id, queue, holder } => {
-                (id, Claim::new(StructureKind::Queue, queue), holder.0)
+                self.claim_v1(id, Claim::new(StructureKind::Queue, queue), holder.0, level)?
             }
-        };
-        self.check_claim(&holder)?;
-        check_time(matches!(holder, Holder::Lease { .. }))?;
-        if !self.has_claim(id) {
-            self.add_claim(id, claim, holder);
-        }
-        Ok(json!(self.claim_state(id).map(|it| (it.ticket, it.token, it.job))))
+            v1::Action::Renew { id } => self.claims.renew(id).into(),
+            v1::Action::Release { id, is_done } => {
+                self.release(id, if is_done { End::Done } else { End::Failed }).into()
+            }
+        })
     }
 
     fn execute_v2(&mut self, action: v2::Action) -> Reply {
@@ -158,7 +146,7 @@ impl Shared {
             v2::Action::Claim { id, target, holder, label } => {
                 if !self.has_claim(id) {
                     self.check_claim(&holder)?;
-                    self.claim(id, target, holder, label)?;
+                    self.claim_v2(id, target, holder, label)?;
                 }
                 json!(self.claim_state(id))
             }
@@ -235,8 +223,27 @@ impl Shared {
         }
     }
 
-    /// Adds a claim of format 2, unless it would have to wait and may not.
-    fn claim(
+    /// An older leader writes ticks only with `tick_ms`, so a period might never end.
+    fn check_ticks(&self, level: u32) -> Result<(), Refusal> {
+        match self.has_ticks || level >= FORMAT_2_LEVEL {
+            true => Ok(()),
+            false => Err(refuse(refusal::NO_TICKS, "")),
+        }
+    }
+
+    fn claim_v1(&mut self, id: ClaimId, claim: Claim, holder: Holder, level: u32) -> Reply {
+        self.check_claim(&holder)?;
+        if let Holder::Lease { .. } = holder {
+            self.check_ticks(level)?;
+        }
+        if !self.has_claim(id) {
+            self.add_claim(id, claim, holder);
+        }
+        Ok(json!(self.claim_state(id).map(|it| (it.ticket, it.token, it.job))))
+    }
+
+    /// Adds a claim, unless it would have to wait and may not.
+    fn claim_v2(
         &mut self,
         id: ClaimId,
         target: Target,
