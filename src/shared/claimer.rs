@@ -116,15 +116,14 @@ impl Claimer {
         let (id, label) = (claim.id, self.label.clone());
         let old = in_format_1(id, target, &holder);
         let new = v2::Action::Claim { id, target: target.clone(), holder, label };
-        claim.set_format_2(true);
-        let Some(old) = old else { return connection.try_command(new).await };
-        if !connection.lacks_format_2() {
+        if old.is_none() || connection.may_have_format_2().await? {
+            claim.set_format_2(true);
             match connection.try_command(new).await {
-                Err(error) if is_refused(&error) => {}
+                Err(error) if is_refused(&error) && old.is_some() => claim.set_format_2(false),
                 result => return result,
             }
         }
-        claim.set_format_2(false);
+        let old = old.expect("a claim without format 1 has ended above");
         // A claim of format 1 is always queued.
         if let Target::Lock { name, may_wait: false, .. } = target
             && !connection.ask::<Value>(v1::Query::Owner { lock: name.clone() }).await?.is_null()

@@ -9,7 +9,7 @@ use serde_core::de::DeserializeOwned;
 use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, Status};
 
 use super::error::Error;
-use super::format::{Command, FORMAT_2_LEVEL, Message, Query, Reply, refusal, v1, v2};
+use super::format::{Command, FORMAT_2_LEVEL, Message, Query, Reply, Text, refusal, v1, v2};
 use super::operation::Operation;
 use super::state::Shared;
 use super::tenure::Limits;
@@ -131,9 +131,17 @@ impl Connection {
         }
     }
 
-    /// Returns whether the cluster is known to refuse the commands of format 2.
-    pub fn lacks_format_2(&self) -> bool {
-        (1..FORMAT_2_LEVEL).contains(&self.feature_level())
+    /// Returns whether a command of format 2 is worth a try. An old node would count it as a failure.
+    pub async fn may_have_format_2(&self) -> Result<bool, Error> {
+        if self.feature_level() == 0 {
+            // An old node states no level, and refuses this query.
+            let probe = v2::Query::Count { map: Text::default(), prefix: Text::default() };
+            match self.ask::<usize>(probe).await {
+                Err(error) if is_refused(&error) => return Ok(false),
+                answer => answer?,
+            };
+        }
+        Ok(!(1..FORMAT_2_LEVEL).contains(&self.feature_level()))
     }
 
     /// Returns the command that starts the session of the member with this status.

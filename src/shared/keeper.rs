@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
-use crate::{Status, monotonic_time};
+use crate::{RequestError, Status, monotonic_time};
 
 use super::claim::{self, Claim};
 use super::connection::Connection;
@@ -24,7 +24,8 @@ use super::tenure::{Step, Tenure};
 
 /// Interval at which the thread checks its duties, while it has any.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of leases in one renewal, which then has about 11 kB.
+/// Maximum number of leases in one renewal, which then has about 11 kB. The keeper lowers it if the
+/// node refuses this size.
 const MAX_RENEWED: usize = 256;
 
 /// The way in which a claim ends.
@@ -85,6 +86,7 @@ struct Keeper {
     /// their claims themselves.
     confirmations: Vec<Operation<()>>,
     renewals: Vec<Operation<()>>,
+    max_renewed: usize,
     duties: Vec<Duty>,
 }
 
@@ -94,10 +96,16 @@ impl Keeper {
             let rest = self.perform(duty, has_client);
             self.duties.extend(rest);
         }
-        let mut has_replies = false;
+        let (mut has_replies, mut is_too_large) = (false, false);
         for requests in [&mut self.confirmations, &mut self.renewals] {
-            has_replies |= requests.extract_if(.., |it| poll(it).is_ready()).count() > 0;
+            requests.retain_mut(|request| {
+                let Poll::Ready(result) = poll(request) else { return true };
+                has_replies = true;
+                is_too_large |= result.is_err_and(|error| exceeds_limit(&error));
+                false
+            });
         }
+        self.max_renewed = self.max_renewed.div_ceil(if is_too_large { 4 } else { 1 });
         // All claims have the same node or remote client.
         let Some(connection) = self.claims.values().next().map(|it| it.connection.clone()) else {
             return (self.confirmations, self.renewals) = Default::default();
@@ -171,7 +179,7 @@ impl Keeper {
         }
         if needs_renewal && self.renewals.is_empty() {
             let (new, old): (Vec<_>, Vec<_>) = batch(true).partition(|claim| claim.is_format_2());
-            let batches = new.chunks(MAX_RENEWED).chain(old.chunks(1));
+            let batches = new.chunks(self.max_renewed).chain(old.chunks(1));
             self.renewals.extend(batches.map(|claims| renew(connection, claims)));
         }
     }
@@ -181,11 +189,18 @@ impl Keeper {
 fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
     let (connection, claims) = (connection.clone(), claims.to_vec());
     Operation::start(async move {
-        if claim::renew(connection, claims.clone()).await.is_err_and(|error| !error.is_outage()) {
+        let may_repeat =
+            |error: &Error| error.is_outage() || exceeds_limit(error) && claims.len() > 1;
+        let result = claim::renew(connection, claims.clone()).await;
+        if result.as_ref().is_err_and(|error| !may_repeat(error)) {
             claims.iter().for_each(|claim| claim.update(Tenure::on_ended));
         }
-        Ok(())
+        result
     })
+}
+
+fn exceeds_limit(error: &Error) -> bool {
+    matches!(error, Error::Request(RequestError::TooLarge { .. }))
 }
 
 fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
@@ -201,7 +216,8 @@ pub(super) fn spawn() -> std::io::Result<Sender<Duty>> {
 
 fn run(queue: &Receiver<Duty>) {
     while let Ok(first) = queue.recv() {
-        let mut keeper = Keeper { duties: vec![first], ..Keeper::default() };
+        let mut keeper =
+            Keeper { duties: vec![first], max_renewed: MAX_RENEWED, ..Keeper::default() };
         while !keeper.duties.is_empty() || !keeper.claims.is_empty() {
             thread::sleep(CHECK_INTERVAL);
             keeper.duties.extend(queue.try_iter());

@@ -87,7 +87,8 @@ impl Lock {
     /// The guard is lost at its next confirmation. The next owner waits until the former one has
     /// released the lock, but at most for its lease or its lock delay. If you know that its process
     /// has ended, break the lock with a client
-    /// [`without_lock_delay`](super::SharedClient::without_lock_delay).
+    /// [`without_lock_delay`](super::SharedClient::without_lock_delay). This also ends the wait
+    /// after an earlier break with the same token.
     pub fn break_lock(&self, token: u64) -> Operation<bool> {
         let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
         self.claimer.connection.write(Ok(v2::Action::Break { lock, token, has_delay }), identity)

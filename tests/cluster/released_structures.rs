@@ -65,6 +65,8 @@ fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
     let mut state = Shared::with(Sum(0));
     state.restore(&combined).unwrap();
     assert_eq!((state.snapshot().unwrap(), state.query(&Value::Null)), (combined, json!(42)));
+    let named = br#"{"kontiki.shared":[1,"add",{"counter":"c","amount":1}]}"#;
+    assert!(<Shared as Replicated>::Command::decode(named).is_err(), "an old node would stop");
     let newer = Shared::default().restore(snapshot.replacen("[1,", "[3,", 1).as_bytes());
     assert!(newer.unwrap_err().to_string().contains("not version 3"));
 }

@@ -40,7 +40,15 @@ record! {
         /// The member whose restart ends the delay.
         pub member: Option<Text>,
         /// The broken claim whose release ends the delay.
-        pub claim: Option<ClaimId>,
+        pub claim: Option<BrokenClaim>,
+    }
+}
+
+record! {
+    #[derive(Copy)]
+    pub struct BrokenClaim {
+        pub id: ClaimId,
+        pub token: u64,
     }
 }
 
@@ -92,9 +100,15 @@ impl Delays {
     }
 
     /// Delays a lock that is taken from this claim. Must precede the next grant.
-    pub fn on_break(&mut self, lock: Text, id: ClaimId, length_ms: u64, journal: &mut Journal) {
+    pub fn on_break(
+        &mut self,
+        lock: Text,
+        claim: BrokenClaim,
+        length_ms: u64,
+        journal: &mut Journal,
+    ) {
         let number = journal.next_number();
-        self.start(lock, Delay { length_ms, number, member: None, claim: Some(id) });
+        self.start(lock, Delay { length_ms, number, member: None, claim: Some(claim) });
         self.limit(journal);
     }
 
@@ -104,7 +118,7 @@ impl Delays {
             let length_ms = delay.length_ms.max(earlier.length_ms);
             delay = Delay { length_ms, member: None, claim: None, ..delay };
         }
-        self.by_claim.extend(delay.claim.map(|id| (id, lock.clone())));
+        self.by_claim.extend(delay.claim.map(|claim| (claim.id, lock.clone())));
         self.by_lock.insert(lock, delay);
     }
 
@@ -132,6 +146,12 @@ impl Delays {
         if let Some(lock) = self.by_claim.get(&id).cloned() {
             self.remove(&lock, journal);
         }
+    }
+
+    /// Ends the delay for the broken claim with this token. Returns whether there was one.
+    pub fn end_for_broken(&mut self, lock: &Text, token: u64, journal: &mut Journal) -> bool {
+        let claim = self.by_lock.get(lock).and_then(|delay| delay.claim);
+        claim.filter(|claim| claim.token == token).map(|_| self.remove(lock, journal)).is_some()
     }
 
     /// Ends the delay for which the owner with this token has waited.
@@ -164,7 +184,7 @@ impl Delays {
         }
     }
 
-    pub fn remove(&mut self, lock: &Text, journal: &mut Journal) {
+    fn remove(&mut self, lock: &Text, journal: &mut Journal) {
         self.take(lock);
         journal.changes.push(topic(lock));
     }
@@ -172,7 +192,7 @@ impl Delays {
     fn take(&mut self, lock: &Text) -> Option<Delay> {
         let delay = self.by_lock.remove(lock)?;
         self.timers.set(lock, None);
-        delay.claim.and_then(|id| self.by_claim.remove(&id));
+        delay.claim.and_then(|claim| self.by_claim.remove(&claim.id));
         Some(delay)
     }
 

@@ -188,7 +188,7 @@ impl Maps {
         let item = if let Keys::One(key) = keys { state.items.get(key) } else { None };
         let horizon = match item {
             // The client knows this write, so a loop of `get` and a watch still waits.
-            Some(item) if item.version == known => 0,
+            Some(item) if item.version == known && item.value.is_some() => 0,
             Some(_) => self.restored_at,
             None => self.restored_at.max(state.horizon),
         };

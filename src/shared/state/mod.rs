@@ -27,7 +27,7 @@ use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, T
 
 use self::claims::{Claim, Claims, Resource, SavedClaim};
 use self::counters::Counters;
-use self::delays::Delays;
+use self::delays::{BrokenClaim, Delays};
 use self::journal::{Journal, refuse};
 use self::maps::Maps;
 use self::queues::Queues;
@@ -93,7 +93,8 @@ impl Shared {
                 self.needs_format_2 = true;
                 self.execute_v2(action)
             }
-            // A state machine that wraps this one has no check of commands. Older nodes skip this one.
+            // The node checks no commands if an untyped state machine wraps this one. Older nodes skip
+            // the command then.
             Message::V2(_) => Err(refuse(refusal::OLD_LEVEL, "")),
         }
     }
@@ -157,16 +158,7 @@ impl Shared {
                 Value::Null
             }
             v2::Action::Break { lock, token, has_delay } => {
-                let owner = self.claims.owner(lock.clone());
-                let Some((id, _)) = owner.filter(|(_, it)| it.token == Some(token)) else {
-                    return Ok(false.into());
-                };
-                match has_delay {
-                    true => self.delay_after(id),
-                    false => self.delays.remove(&lock, &mut self.journal),
-                }
-                self.end_claims([id], End::Failed);
-                true.into()
+                self.break_lock(lock, token, has_delay).into()
             }
             v2::Action::Transaction { claims, versions, effects } => {
                 json!(self.transact(&claims, &versions, effects)?)
@@ -333,12 +325,26 @@ impl Shared {
         resources.iter().for_each(|resource| self.grant(resource));
     }
 
+    /// Returns whether this token has owned the lock, or has delayed it.
+    fn break_lock(&mut self, lock: Text, token: u64, has_delay: bool) -> bool {
+        let owner = self.claims.owner(lock.clone()).filter(|(_, it)| it.token == Some(token));
+        let Some((id, _)) = owner else {
+            return !has_delay && self.delays.end_for_broken(&lock, token, &mut self.journal);
+        };
+        if has_delay {
+            self.delay_after(id);
+        }
+        self.end_claims([id], End::Failed);
+        true
+    }
+
     /// Lets the next owner of a lock wait until this claim, which is about to end, knows of its loss.
     fn delay_after(&mut self, id: ClaimId) {
         let Some(claim) = self.claims.get(id).filter(|claim| claim.owns_lock()) else { return };
         let of_member = || self.delays.of_member(claim.member.as_ref()?);
         if let Some(length_ms) = self.claims.lease_ms(id).or_else(of_member) {
-            self.delays.on_break(claim.name.clone(), id, length_ms, &mut self.journal);
+            let broken = BrokenClaim { id, token: claim.token.unwrap_or_default() };
+            self.delays.on_break(claim.name.clone(), broken, length_ms, &mut self.journal);
         }
     }
 }
