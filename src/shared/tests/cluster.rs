@@ -1,7 +1,8 @@
-//! The cluster as a linearizable log in front of one `Shared`, with ticks and liveness changes.
+//! The cluster as a linearizable log in front of one state machine, with liveness changes and the
+//! ticks that the state requests.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use serde_json::{Value, json};
 
 use crate::shared::Shared;
 use crate::shared::format::v2::{Action, Query};
-use crate::shared::format::{self, ClaimId, Command, FORMAT_2_LEVEL, Message, refusal, v1};
-use crate::{Liveness, Replicated, Restorable, Watch};
+use crate::shared::format::{self, ClaimId, Command, Message};
+use crate::{Liveness, Replicated, Watch};
 
+use super::machine::Machine;
 use super::{STEP_MS, World};
 
 #[derive(Clone)]
@@ -34,7 +36,7 @@ enum LogEntry {
 
 #[derive(Default)]
 pub struct Cluster {
-    state: Shared,
+    pub machine: Machine,
     /// An earlier state.
     follower: Shared,
     /// The requests with the times of their arrival.
@@ -46,10 +48,6 @@ pub struct Cluster {
     outage_until: u64,
     /// The boot id and the liveness of each member.
     members: BTreeMap<String, (u64, Liveness)>,
-    /// The jobs that were pushed and are not done, whether or not the push was acknowledged.
-    pub open_jobs: BTreeSet<String>,
-    /// The job that a worker has received for each claim.
-    pub received_jobs: BTreeMap<ClaimId, String>,
 }
 
 impl Cluster {
@@ -83,22 +81,26 @@ impl Cluster {
         }
         self.time_ms += STEP_MS;
         // The leader appends a tick only after it has applied the previous one.
-        let is_due = self.index == 0 || world.chance(200);
+        let time = Duration::from_millis(self.time_ms);
+        let is_due =
+            self.machine.state.next_tick().is_some_and(|at| at <= time) && world.chance(200);
         if is_due && !self.log.iter().any(|(_, entry)| matches!(entry, LogEntry::Tick(_))) {
             self.append(world, LogEntry::Tick(self.time_ms));
         }
         for (_, request, mailbox) in Vec::from_iter(self.network.extract_if(.., |it| it.0 <= now)) {
             let reply = match request {
-                Request::Command(action) => {
-                    self.append(world, LogEntry::Command(action, mailbox));
+                Request::Command(command) => {
+                    self.append(world, LogEntry::Command(command, mailbox));
                     continue;
                 }
-                Request::Ask(query) => self.state.on_query(&encode(query)).unwrap(),
-                Request::Watch(query) => match self.follower.on_watch(&encode(query)).unwrap() {
-                    Watch::Answer(answer) => answer,
-                    Watch::Wait(_) => json!([]),
-                },
-                Request::Confirm(id) => json!([self.state.has_claim(id)]),
+                Request::Ask(query) => self.machine.ask(query),
+                Request::Watch(query) => {
+                    match self.follower.on_watch(&json!(format::Query::from(query))).unwrap() {
+                        Watch::Answer(answer) => answer,
+                        Watch::Wait(_) => json!([]),
+                    }
+                }
+                Request::Confirm(id) => json!([self.machine.state.has_claim(id)]),
             };
             mailbox.set(Some((now + world.latency(), reply)));
         }
@@ -107,27 +109,23 @@ impl Cluster {
             self.apply(world, entry);
         }
         if world.chance(100) {
-            self.follower = self.state.clone();
+            self.follower = self.machine.state.clone();
         }
-        // A snapshot has format 1 before the first claim.
-        if !self.received_jobs.is_empty() && world.chance(10) {
-            self.check_jobs();
-            let snapshot = std::mem::take(&mut self.state).save_snapshot().unwrap();
-            self.state.load_snapshot(&snapshot).unwrap();
-            world.count("restores");
+        if world.chance(10) {
+            self.machine.check_snapshot(world);
         }
     }
 
     fn apply(&mut self, world: &World, entry: LogEntry) {
         self.index += 1;
         match entry {
-            LogEntry::Tick(ms) => self.state.on_tick(Duration::from_millis(ms), self.index),
-            LogEntry::Command(action, mailbox) => {
-                let reply = match self.state.execute(action.clone(), FORMAT_2_LEVEL) {
-                    Err((reason, _)) if reason == refusal::OLD_SESSION => json!(reason),
-                    reply => reply.unwrap(),
-                };
-                self.record(world, action, &reply, Rc::strong_count(&mailbox) > 1);
+            LogEntry::Tick(ms) => self.machine.on_tick(ms, self.index),
+            LogEntry::Command(command, mailbox) => {
+                let is_awaited = Rc::strong_count(&mailbox) > 1;
+                if matches!(command.0, Message::V2(Action::Claim { .. })) && !is_awaited {
+                    world.count("unknown but applied");
+                }
+                let reply = self.machine.execute(world, command);
                 mailbox.set(Some((world.now.get() + world.latency(), reply)));
             }
             // The same changes as in `LivenessTable`.
@@ -144,51 +142,10 @@ impl Cluster {
                 for &up in changes {
                     let new =
                         Liveness::new(up, self.index).after_stop(has_stopped || has_restarted);
-                    self.state.on_liveness_change(&member, new);
+                    self.machine.on_liveness_change(&member, new);
                     self.members.insert(member.clone(), (boot_id, new));
                 }
             }
         }
-        self.state.take_changes();
     }
-
-    fn record(&mut self, world: &World, action: Command, reply: &Value, is_awaited: bool) {
-        match action.0 {
-            Message::V1(v1::Action::Push { job, .. }) => _ = self.open_jobs.insert(job.to_string()),
-            Message::V1(v1::Action::Release { id, is_done: true }) if reply == true => {
-                let job = &self.received_jobs[&id];
-                assert!(self.open_jobs.remove(job), "the job {job} is removed twice");
-                world.count("done jobs");
-            }
-            Message::V2(Action::Claim { .. }) if !is_awaited => {
-                world.count("unknown but applied");
-            }
-            _ => {}
-        }
-    }
-
-    /// Returns the fields of a snapshot.
-    fn saved(&self) -> Value {
-        serde_json::from_slice::<Value>(&self.state.save_snapshot().unwrap()).unwrap()[1].take()
-    }
-
-    pub fn saved_claims(&self) -> Vec<Value> {
-        list(&self.saved()["claims"]).cloned().collect()
-    }
-
-    fn check_jobs(&self) {
-        let saved = self.saved();
-        let jobs = list(&saved["claims"]).map(|it| &it["claim"]).chain(list(&saved["jobs"]));
-        let mut jobs = Vec::from_iter(jobs.filter_map(|it| it["job"]["value"].as_str()));
-        jobs.sort_unstable();
-        assert_eq!(jobs, Vec::from_iter(&self.open_jobs), "the state has lost or gained a job");
-    }
-}
-
-fn encode(query: Query) -> Value {
-    json!(format::Query::from(query))
-}
-
-fn list(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().expect("a list").iter()
 }

@@ -1,7 +1,8 @@
 //! The process of a member or a remote client, at feature level 3.
 //!
-//! `claim.rs`, `claimer.rs` and `keeper.rs` need a real node, a thread and a clock. So this file
-//! mirrors their steps, with the same names, and must change with them. `Tenure` makes the decisions.
+//! `claim.rs`, `claimer.rs`, `keeper.rs` and `transaction.rs` need a real node, a thread and a clock.
+//! So this file mirrors their steps, with the same names, and must change with them. `Tenure` makes
+//! the decisions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,7 +16,8 @@ use serde_core::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 
 use crate::shared::connection::millis;
-use crate::shared::format::v2::{Action, ClaimState, Holder, Query, Target};
+use crate::shared::format::v2::{Action, ClaimState, Effect, ExpectedVersion, HeldClaim};
+use crate::shared::format::v2::{Holder, Outcome, Query, Target};
 use crate::shared::format::{ClaimId, Command, Message, Text, refusal, v1};
 use crate::shared::keeper::Release;
 use crate::shared::tenure::{Limits, Start, Step, Tenure};
@@ -61,6 +63,7 @@ pub struct Claim {
     is_confirming: Cell<bool>,
     /// Whether the keeper has removed it from its claims.
     is_forgotten: Cell<bool>,
+    is_done: Cell<bool>,
 }
 
 pub struct OwnedClaim {
@@ -217,6 +220,11 @@ impl Process {
         self.receive(self.send(Request::Command(action.into()))).await
     }
 
+    /// Returns the result, or nothing if a watch would wait.
+    pub async fn ask<T: DeserializeOwned>(&self, query: Query) -> Result<Vec<T>, Error> {
+        self.receive(self.send(Request::Ask(query))).await
+    }
+
     async fn watch<T: DeserializeOwned>(&self, query: Query) -> Option<T> {
         self.receive::<Vec<T>>(self.send(Request::Watch(query))).await.ok()?.pop()
     }
@@ -229,8 +237,7 @@ impl Process {
         loop {
             let mut answer = self.watch(query.clone()).await;
             if answer.is_none() && self.world.chance(100) {
-                answer =
-                    self.receive::<Vec<T>>(self.send(Request::Ask(query.clone()))).await?.pop();
+                answer = self.ask(query.clone()).await?.pop();
             }
             match answer {
                 Some(answer) => return Ok(answer),
@@ -255,11 +262,16 @@ impl Process {
         loop {
             let (holder, member_token) = self.holder(ends_at).await?;
             let id = (0, self.world.count("claims"));
-            let tenure =
-                Tenure::new(self.limits(), Duration::from_millis(self.world.now.get())).into();
-            let (process, (is_confirming, is_forgotten)) = (Rc::clone(self), Default::default());
-            let claim =
-                Rc::new(Claim { id, process, member_token, tenure, is_confirming, is_forgotten });
+            let now = Duration::from_millis(self.world.now.get());
+            let claim = Rc::new(Claim {
+                id,
+                process: Rc::clone(self),
+                member_token,
+                tenure: Tenure::new(self.limits(), now).into(),
+                is_confirming: Cell::new(false),
+                is_forgotten: Cell::new(false),
+                is_done: Cell::new(false),
+            });
             if let Target::Lock { name, .. } = target {
                 self.locks.borrow_mut().insert(id, (name.clone(), Rc::downgrade(&claim)));
             }
@@ -335,7 +347,7 @@ impl Process {
         }
         owned.token = state.token.unwrap();
         if let Some(job) = &state.job {
-            self.record_job(id, job.to_string());
+            self.record_job(id, job.clone());
         }
         if let Target::Lock { name, .. } = target {
             owned.wait_for_former_owner(name, state.delay_ms, ends_at).await?;
@@ -343,8 +355,8 @@ impl Process {
         Ok(owned.start(ends_at).await?.then_some(state))
     }
 
-    fn record_job(&self, id: ClaimId, job: String) {
-        let received = &mut self.cluster.borrow_mut().received_jobs;
+    fn record_job(&self, id: ClaimId, job: Text) {
+        let received = &mut self.cluster.borrow_mut().machine.received_jobs;
         if received.values().any(|earlier| *earlier == job) {
             self.world.count("returned jobs");
         }
@@ -395,6 +407,27 @@ impl OwnedClaim {
         Ok(true)
     }
 
+    /// Commits a transaction with `if_held`, or with `done`.
+    pub async fn commit(
+        &self,
+        is_done: bool,
+        versions: Vec<ExpectedVersion>,
+        effects: Vec<Effect>,
+    ) -> Result<Outcome, Error> {
+        let (claim, claims) = (&self.claim, vec![HeldClaim { id: self.claim.id, is_done }]);
+        if claim.time_left().is_zero() {
+            return Ok(Outcome::Lost { index: 0 });
+        }
+        let reply =
+            claim.process.command(Action::Transaction { claims, versions, effects }).await?;
+        let outcome = from_value(reply).unwrap();
+        claim.is_done.set(is_done && matches!(outcome, Outcome::Committed { .. }));
+        if claim.is_done.get() || matches!(outcome, Outcome::Lost { .. }) {
+            claim.update(Tenure::on_ended);
+        }
+        Ok(outcome)
+    }
+
     pub async fn release(mut self, release: Release) -> Result<(), Error> {
         if self.claim.time_left().is_zero() { Ok(()) } else { self.send_release(release).await }
     }
@@ -413,7 +446,7 @@ impl Drop for OwnedClaim {
     fn drop(&mut self) {
         self.claim.update(Tenure::on_releasing);
         let release = if self.is_started { Release::NotDone } else { Release::Unused };
-        match self.is_gone {
+        match self.is_gone || self.claim.is_done.get() {
             true => self.claim.is_forgotten.set(true),
             false => Rc::clone(&self.claim).release(release),
         }
