@@ -1,35 +1,42 @@
-//! The sequential behavior of a key and of a counter, for the linearizability checker of stateright.
+//! The sequential behavior of a few keys and counters, for the linearizability checker of stateright.
+//! They are one object, so that the checker sees a transaction with only some of its effects.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
-/// An operation on a key or a counter. No value is written twice.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub const KEYS: usize = 3;
+pub const COUNTERS: usize = 2;
+
+/// An operation on the keys and the counters with these numbers. No value is written twice.
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Operation {
-    Get,
-    Put { value: u64 },
-    CompareAndSet { expected: Option<u64>, value: u64 },
-    Remove,
-    Add { amount: i64 },
-    GetSum,
+    Get { key: usize },
+    Put { key: usize, value: u64 },
+    CompareAndSet { key: usize, expected: Option<u64>, value: u64 },
+    Remove { key: usize },
+    Add { counter: usize, amount: i64 },
+    GetSum { counter: usize },
+    // A condition is a key and its expected version.
+    Transaction { conditions: Vec<(usize, Option<u64>)>, steps: Vec<Step> },
+}
+
+/// An effect of a transaction.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Step {
+    Put { key: usize, value: u64 },
+    Remove { key: usize },
+    Add { counter: usize, amount: i64 },
 }
 
 impl Operation {
-    pub fn is_read(self) -> bool {
-        matches!(self, Operation::Get | Operation::GetSum)
-    }
-
-    fn value(self) -> Option<u64> {
-        match self {
-            Operation::Put { value } | Operation::CompareAndSet { value, .. } => Some(value),
-            _ => None,
-        }
+    pub fn is_read(&self) -> bool {
+        matches!(self, Operation::Get { .. } | Operation::GetSum { .. })
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Answer {
     /// The version and the value.
     Item(Option<(u64, u64)>),
@@ -37,6 +44,13 @@ pub enum Answer {
     Written(Option<u64>),
     Removed(bool),
     Sum(i64),
+    Committed {
+        versions: Vec<u64>,
+        sums: Vec<i64>,
+    },
+    Conflict {
+        key: usize,
+    },
 }
 
 /// A call and its answer. All times of a history differ.
@@ -48,69 +62,127 @@ pub struct Call {
     pub answered: Option<(u64, Answer)>,
 }
 
+/// A write whose version an answer has revealed.
+pub struct Write {
+    pub key: usize,
+    pub value: u64,
+    pub version: u64,
+}
+
+impl Call {
+    pub fn revealed_writes(&self) -> Vec<Write> {
+        let Some((_, answer)) = &self.answered else { return Vec::new() };
+        match (&self.operation, answer) {
+            (&Operation::Get { key }, &Answer::Item(Some((version, value))))
+            | (
+                &(Operation::Put { key, value } | Operation::CompareAndSet { key, value, .. }),
+                &Answer::Written(Some(version)),
+            ) => vec![Write { key, value, version }],
+            (Operation::Transaction { steps, .. }, Answer::Committed { versions, .. }) => {
+                let puts = steps.iter().filter_map(|step| match *step {
+                    Step::Put { key, value } => Some((key, value)),
+                    _ => None,
+                });
+                let write = |((key, value), &version)| Write { key, value, version };
+                puts.zip(versions).map(write).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// The version of a write that no answer reveals. No client can expect it.
 const UNSEEN: u64 = 0;
 
-#[derive(Clone, Default)]
-struct Model {
-    item: Option<(u64, u64)>,
+#[derive(Clone)]
+struct Model<'a> {
+    /// The version that the cluster has chosen for each value.
+    versions: &'a BTreeMap<u64, u64>,
+    items: [Option<(u64, u64)>; KEYS],
+    sums: [i64; COUNTERS],
     last_version: u64,
     has_version_decreased: bool,
-    sum: i64,
 }
 
-impl SequentialSpec for Model {
-    /// An operation, and the version that the cluster has chosen for its value.
-    type Op = (Operation, u64);
+impl Model<'_> {
+    fn version(&self, key: usize) -> Option<u64> {
+        self.items[key].map(|(version, _)| version)
+    }
+
+    fn put(&mut self, key: usize, value: u64) -> u64 {
+        let version = self.versions.get(&value).copied().unwrap_or(UNSEEN);
+        self.has_version_decreased |= version != UNSEEN && version <= self.last_version;
+        self.last_version = self.last_version.max(version);
+        self.items[key] = Some((version, value));
+        version
+    }
+
+    fn add(&mut self, counter: usize, amount: i64) -> i64 {
+        self.sums[counter] += amount;
+        self.sums[counter]
+    }
+
+    fn transact(&mut self, conditions: &[(usize, Option<u64>)], steps: &[Step]) -> Answer {
+        if let Some(&(key, _)) = conditions.iter().find(|&&(key, it)| it != self.version(key)) {
+            return Answer::Conflict { key };
+        }
+        let (mut versions, mut sums) = (Vec::new(), Vec::new());
+        for &step in steps {
+            match step {
+                Step::Put { key, value } => versions.push(self.put(key, value)),
+                Step::Remove { key } => self.items[key] = None,
+                Step::Add { counter, amount } => sums.push(self.add(counter, amount)),
+            }
+        }
+        Answer::Committed { versions, sums }
+    }
+}
+
+impl<'a> SequentialSpec for Model<'a> {
+    // The search copies the remaining history at each step.
+    type Op = &'a Operation;
     type Ret = Answer;
 
-    fn invoke(&mut self, &(operation, version): &(Operation, u64)) -> Answer {
-        match operation {
-            Operation::Get => Answer::Item(self.item),
-            Operation::CompareAndSet { expected, .. } if expected != self.item.map(|it| it.0) => {
+    fn invoke(&mut self, operation: &&Operation) -> Answer {
+        match **operation {
+            Operation::Get { key } => Answer::Item(self.items[key]),
+            Operation::CompareAndSet { key, expected, .. } if expected != self.version(key) => {
                 Answer::Written(None)
             }
-            Operation::Put { value } | Operation::CompareAndSet { value, .. } => {
-                self.has_version_decreased |= version != UNSEEN && version <= self.last_version;
-                self.last_version = self.last_version.max(version);
-                self.item = Some((version, value));
-                Answer::Written(Some(version))
+            Operation::Put { key, value } | Operation::CompareAndSet { key, value, .. } => {
+                Answer::Written(Some(self.put(key, value)))
             }
-            Operation::Remove => Answer::Removed(self.item.take().is_some()),
-            Operation::Add { amount } => {
-                self.sum += amount;
-                Answer::Sum(self.sum)
+            Operation::Remove { key } => Answer::Removed(self.items[key].take().is_some()),
+            Operation::Add { counter, amount } => Answer::Sum(self.add(counter, amount)),
+            Operation::GetSum { counter } => Answer::Sum(self.sums[counter]),
+            Operation::Transaction { ref conditions, ref steps } => {
+                self.transact(conditions, steps)
             }
-            Operation::GetSum => Answer::Sum(self.sum),
         }
     }
 
-    fn is_valid_step(&mut self, operation: &(Operation, u64), answer: &Answer) -> bool {
+    fn is_valid_step(&mut self, operation: &&'a Operation, answer: &Answer) -> bool {
         self.invoke(operation) == *answer && !self.has_version_decreased
     }
 }
 
-/// Checks the history of one key or counter. The time is exponential in the number of concurrent
-/// calls.
+/// Checks the history of one object. The time is exponential in the number of concurrent calls.
 pub fn is_linearizable(calls: &[Call]) -> bool {
-    let version_of_value = |call: &Call| match call.answered?.1 {
-        Answer::Item(item) => item.map(|(version, value)| (value, version)),
-        Answer::Written(version) => call.operation.value().zip(version),
-        _ => None,
-    };
-    let versions: BTreeMap<u64, u64> = calls.iter().filter_map(version_of_value).collect();
+    let writes = calls.iter().flat_map(Call::revealed_writes);
+    let versions = &writes.map(|write| (write.value, write.version)).collect();
     let mut events = BTreeMap::new();
     for call in calls {
         events.insert(call.called_at, (call, None));
-        events.extend(call.answered.map(|(at, answer)| (at, (call, Some(answer)))));
+        events.extend(call.answered.clone().map(|(at, answer)| (at, (call, Some(answer)))));
     }
-    let mut tester = LinearizabilityTester::new(Model::default());
+    let (items, sums, last_version, has_version_decreased) = Default::default();
+    let model = Model { versions, items, sums, last_version, has_version_decreased };
+    let mut tester = LinearizabilityTester::new(model);
     for (call, answer) in events.into_values() {
         // Each call is a thread of its own. The search tries them in this order, which is usually right.
-        let thread = (call.answered.map_or(u64::MAX, |(at, _)| at), call.called_at);
-        let version = call.operation.value().and_then(|value| versions.get(&value).copied());
+        let thread = (call.answered.as_ref().map_or(u64::MAX, |(at, _)| *at), call.called_at);
         match answer {
-            None => tester.on_invoke(thread, (call.operation, version.unwrap_or(UNSEEN))),
+            None => tester.on_invoke(thread, &call.operation),
             Some(answer) => tester.on_return(thread, answer),
         }
         .expect("each answer follows its call");
@@ -120,43 +192,69 @@ pub fn is_linearizable(calls: &[Call]) -> bool {
 
 /// Checks calls that do not overlap, except for those without an answer.
 fn check_sequence(calls: &[(Operation, Option<Answer>)]) -> bool {
-    let calls = (0..).step_by(2).zip(calls).map(|(called_at, &(operation, answer))| Call {
-        operation,
+    let calls = (0..).step_by(2).zip(calls).map(|(called_at, (operation, answer))| Call {
+        operation: operation.clone(),
         called_at,
-        answered: answer.map(|answer| (called_at + 1, answer)),
+        answered: answer.clone().map(|answer| (called_at + 1, answer)),
     });
     is_linearizable(&Vec::from_iter(calls))
 }
 
 #[test]
 fn the_checker_rejects_wrong_histories() {
-    let put = |value, version| (Operation::Put { value }, Some(Answer::Written(Some(version))));
-    let get = |item| (Operation::Get, Some(Answer::Item(item)));
+    let put =
+        |value, version| (Operation::Put { key: 0, value }, Some(Answer::Written(Some(version))));
+    let get = |item| (Operation::Get { key: 0 }, Some(Answer::Item(item)));
     let swap = |value, version| {
-        (Operation::CompareAndSet { expected: Some(5), value }, Some(Answer::Written(version)))
+        (
+            Operation::CompareAndSet { key: 0, expected: Some(5), value },
+            Some(Answer::Written(version)),
+        )
     };
-    let add = |amount, sum| (Operation::Add { amount }, Some(Answer::Sum(sum)));
-    let remove = (Operation::Remove, Some(Answer::Removed(true)));
+    let add = |amount, sum| (Operation::Add { counter: 0, amount }, Some(Answer::Sum(sum)));
+    let remove = || (Operation::Remove { key: 0 }, Some(Answer::Removed(true)));
 
-    assert!(check_sequence(&[put(1, 5), swap(2, Some(6)), swap(3, None), remove, get(None)]));
+    assert!(check_sequence(&[put(1, 5), swap(2, Some(6)), swap(3, None), remove(), get(None)]));
     assert!(!check_sequence(&[put(1, 5), put(2, 6), get(Some((5, 1)))]), "a stale read");
     assert!(!check_sequence(&[put(1, 5), get(Some((6, 1)))]), "a value with two versions");
-    assert!(!check_sequence(&[put(1, 5), remove, put(2, 4)]), "a lower version");
+    assert!(!check_sequence(&[put(1, 5), remove(), put(2, 4)]), "a lower version");
     assert!(!check_sequence(&[put(1, 5), swap(2, Some(6)), swap(3, Some(7))]), "two winners");
     assert!(!check_sequence(&[put(1, 5), swap(2, None)]), "no winner");
-    assert!(!check_sequence(&[put(1, 5), remove, remove]), "two removals");
+    assert!(!check_sequence(&[put(1, 5), remove(), remove()]), "two removals");
     assert!(check_sequence(&[add(1, 1), add(2, 3)]));
     assert!(!check_sequence(&[add(1, 1), add(2, 2)]), "a lost addition");
 }
 
 #[test]
 fn a_call_without_an_answer_takes_effect_later_or_never() {
-    let unknown = (Operation::Add { amount: 1 }, None);
-    let get = |sum| (Operation::GetSum, Some(Answer::Sum(sum)));
+    let unknown = || (Operation::Add { counter: 0, amount: 1 }, None);
+    let get = |sum| (Operation::GetSum { counter: 0 }, Some(Answer::Sum(sum)));
 
-    assert!(check_sequence(&[unknown, get(0), get(0)]));
-    assert!(check_sequence(&[unknown, get(0), get(1)]));
-    assert!(!check_sequence(&[get(1), unknown]), "an effect before the call");
-    assert!(!check_sequence(&[unknown, get(1), get(0)]), "an effect that is undone");
-    assert!(!check_sequence(&[unknown, get(1), get(2)]), "two effects");
+    assert!(check_sequence(&[unknown(), get(0), get(0)]));
+    assert!(check_sequence(&[unknown(), get(0), get(1)]));
+    assert!(!check_sequence(&[get(1), unknown()]), "an effect before the call");
+    assert!(!check_sequence(&[unknown(), get(1), get(0)]), "an effect that is undone");
+    assert!(!check_sequence(&[unknown(), get(1), get(2)]), "two effects");
+}
+
+#[test]
+fn a_transaction_has_all_of_its_effects_or_none() {
+    let transaction = |expected, answer| {
+        let steps = vec![Step::Put { key: 1, value: 1 }, Step::Add { counter: 0, amount: 1 }];
+        (Operation::Transaction { conditions: vec![(0, expected)], steps }, answer)
+    };
+    let get = |item| (Operation::Get { key: 1 }, Some(Answer::Item(item)));
+    let sum = |sum| (Operation::GetSum { counter: 0 }, Some(Answer::Sum(sum)));
+    let committed = || Some(Answer::Committed { versions: vec![5], sums: vec![1] });
+    let conflict = || Some(Answer::Conflict { key: 0 });
+
+    assert!(check_sequence(&[transaction(None, committed()), get(Some((5, 1))), sum(1)]));
+    assert!(check_sequence(&[transaction(None, None), get(None), sum(1), get(Some((5, 1)))]));
+    assert!(!check_sequence(&[transaction(None, None), sum(1), get(None)]), "a partial effect");
+    assert!(check_sequence(&[transaction(Some(3), conflict()), sum(0)]));
+    assert!(
+        !check_sequence(&[transaction(Some(3), conflict()), sum(1)]),
+        "a conflict with effects"
+    );
+    assert!(!check_sequence(&[transaction(Some(3), committed())]), "an ignored condition");
 }

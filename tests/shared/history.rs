@@ -5,72 +5,106 @@ use std::collections::BTreeMap;
 use kontiki::sim::SimRng;
 use serde::{Deserialize, Serialize};
 
-use crate::checker::{Answer, Call, Operation, is_linearizable};
+use crate::checker::{Answer, COUNTERS, Call, KEYS, Operation, Step, is_linearizable};
 
 /// The clients move to a new object when the current one has this many calls, or this many calls
 /// without an answer. Both limit the time of the check.
-const CALLS_PER_OBJECT: usize = 16;
+const CALLS_PER_OBJECT: usize = 20;
 const OPEN_CALLS_PER_OBJECT: usize = 5;
 
-/// The number of an object, which is its name. Even numbers are keys, and odd numbers are counters.
+/// The number of a group of keys and counters.
 pub type Object = usize;
+
+/// The keys of an object are in two maps.
+pub fn map_and_key(object: Object, key: usize) -> (String, String) {
+    (format!("m{}", key % 2), format!("{object}/{key}"))
+}
+
+pub fn counter_name(object: Object, counter: usize) -> String {
+    format!("{object}/{counter}")
+}
 
 /// Identifies a call: its object, and the time of the call.
 pub type CallId = (Object, u64);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Outcome {
-    Answered(Answer),
+pub enum Outcome<T = Answer> {
+    Answered(T),
     Unknown,
     /// The call will never take effect.
     Refused,
 }
 
+fn below(limit: usize, rng: &mut SimRng) -> usize {
+    rng.between(0, limit as u64 - 1) as usize
+}
+
 #[derive(Default)]
 pub struct History {
     calls: BTreeMap<Object, Vec<Call>>,
-    /// Number of earlier keys, and of earlier counters.
-    retired: [usize; 2],
+    current: Object,
     /// The last version of each key that an answer has contained.
-    versions: BTreeMap<Object, u64>,
+    versions: BTreeMap<(Object, usize), u64>,
     /// Advances with each event.
     now: u64,
     last_value: u64,
-    pub answers: usize,
 }
 
 impl History {
     pub fn choose_write(&mut self, rng: &mut SimRng) -> (Object, Operation) {
-        let object = self.current_object(rng);
-        self.last_value += 1;
-        let (value, known) = (self.last_value, self.versions.get(&object).copied());
-        let operation = match rng.between(0, 9) {
-            // A sum reveals which of the recent additions it contains.
-            _ if object % 2 == 1 => Operation::Add { amount: 1 << (value % 48) },
-            0..3 => Operation::Put { value },
-            3..7 => Operation::CompareAndSet { expected: known, value },
-            7 => Operation::CompareAndSet { expected: None, value },
-            _ => Operation::Remove,
+        let object = self.current_object();
+        if rng.permille(450) {
+            let count = rng.between(0, 2);
+            let conditions = (0..count).map(|_| self.choose_condition(rng)).collect();
+            let steps = (0..rng.between(2, 4)).map(|_| self.choose_step(rng)).collect();
+            return (object, Operation::Transaction { conditions, steps });
+        }
+        let operation = match self.choose_step(rng) {
+            Step::Put { key, value } if rng.permille(400) => Operation::Put { key, value },
+            Step::Put { value, .. } => {
+                let (key, expected) = self.choose_condition(rng);
+                Operation::CompareAndSet { key, expected, value }
+            }
+            Step::Remove { key } => Operation::Remove { key },
+            Step::Add { counter, amount } => Operation::Add { counter, amount },
         };
         (object, operation)
     }
 
-    /// Also reads earlier objects, which must have survived snapshots and restarts.
-    pub fn choose_read(&mut self, rng: &mut SimRng) -> (Object, Operation) {
-        let current = self.current_object(rng);
-        let object = if rng.permille(300) { rng.between(0, current as u64) as _ } else { current };
-        (object, [Operation::Get, Operation::GetSum][object % 2])
+    fn choose_condition(&self, rng: &mut SimRng) -> (usize, Option<u64>) {
+        let key = below(KEYS, rng);
+        (key, self.versions.get(&(self.current, key)).copied().filter(|_| rng.permille(850)))
     }
 
-    fn current_object(&mut self, rng: &mut SimRng) -> Object {
-        let kind = usize::from(rng.permille(300));
-        if let Some(calls) = self.calls.get(&(2 * self.retired[kind] + kind)) {
+    fn choose_step(&mut self, rng: &mut SimRng) -> Step {
+        self.last_value += 1;
+        let (key, value) = (below(KEYS, rng), self.last_value);
+        match rng.between(0, 9) {
+            0..6 => Step::Put { key, value },
+            6 => Step::Remove { key },
+            // A sum reveals which of the recent additions it contains.
+            _ => Step::Add { counter: below(COUNTERS, rng), amount: 1 << (value % 48) },
+        }
+    }
+
+    /// Also reads earlier objects, which must have survived snapshots and restarts.
+    pub fn choose_read(&mut self, rng: &mut SimRng) -> (Object, Operation) {
+        let current = self.current_object();
+        let object = if rng.permille(300) { below(current + 1, rng) } else { current };
+        match rng.permille(300) {
+            true => (object, Operation::GetSum { counter: below(COUNTERS, rng) }),
+            false => (object, Operation::Get { key: below(KEYS, rng) }),
+        }
+    }
+
+    fn current_object(&mut self) -> Object {
+        if let Some(calls) = self.calls.get(&self.current) {
             let open = calls.iter().filter(|call| call.answered.is_none()).count();
             if calls.len() >= CALLS_PER_OBJECT || open >= OPEN_CALLS_PER_OBJECT {
-                self.retired[kind] += 1;
+                self.current += 1;
             }
         }
-        2 * self.retired[kind] + kind
+        self.current
     }
 
     pub fn on_call(&mut self, object: Object, operation: Operation) -> CallId {
@@ -87,14 +121,17 @@ impl History {
         match outcome {
             Outcome::Answered(answer) => {
                 calls[position].answered = Some((self.now, answer));
-                self.answers += 1;
-                if let Answer::Item(Some((version, _))) | Answer::Written(Some(version)) = answer {
-                    self.versions.insert(object, version);
+                for write in calls[position].revealed_writes() {
+                    self.versions.insert((object, write.key), write.version);
                 }
             }
             Outcome::Unknown if !calls[position].operation.is_read() => {}
             Outcome::Unknown | Outcome::Refused => _ = calls.remove(position),
         }
+    }
+
+    pub fn answers(&self) -> impl Iterator<Item = &Answer> {
+        self.calls.values().flatten().filter_map(|call| Some(&call.answered.as_ref()?.1))
     }
 
     /// Returns the number of writes without an answer.

@@ -1,5 +1,5 @@
-//! The map and the counter are linearizable for members and remote clients that are killed and
-//! suspended. The test passes each operation to a process, and so observes all events in one order.
+//! Maps, counters and transactions are linearizable for members and remote clients that are killed
+//! and suspended. The test passes each operation to a process, and so observes all events in one order.
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -9,25 +9,51 @@ use kontiki::shared::{Error, SharedClient};
 use kontiki::sim::SimRng;
 use serde_json::json;
 
-use crate::checker::{Answer, Operation};
+use crate::checker::{Answer, KEYS, Operation, Step};
 use crate::common::processes::{Node, TIMEOUT};
-use crate::history::{CallId, History, Object, Outcome};
+use crate::history::{CallId, History, Object, Outcome, counter_name, map_and_key};
 use crate::participants::{self, Fault, Participants};
 
 /// Number of answers that each running process must receive before and during each fault.
 const ANSWERS_PER_PHASE: usize = 12;
 
-fn perform(shared: &SharedClient, name: &str, operation: Operation) -> Result<Answer, Error> {
-    let (map, counter) = (shared.map::<u64>("m"), shared.counter(name));
-    Ok(match operation {
-        Operation::Get => Answer::Item(map.get(name).wait()?.map(|it| (it.version, it.value))),
-        Operation::Put { value } => Answer::Written(Some(map.put(name, &value).wait()?)),
-        Operation::CompareAndSet { expected, value } => {
-            Answer::Written(map.compare_and_set(name, expected, &value).wait()?)
+fn perform(shared: &SharedClient, object: Object, operation: &Operation) -> Result<Answer, Error> {
+    let map = |key| shared.map::<u64>(map_and_key(object, key).0);
+    let name = |key| map_and_key(object, key).1;
+    let sum = |counter| shared.counter(counter_name(object, counter));
+    Ok(match *operation {
+        Operation::Get { key } => {
+            Answer::Item(map(key).get(&name(key)).wait()?.map(|it| (it.version, it.value)))
         }
-        Operation::Remove => Answer::Removed(map.remove(name).wait()?),
-        Operation::Add { amount } => Answer::Sum(counter.add(amount).wait()?),
-        Operation::GetSum => Answer::Sum(counter.get().wait()?),
+        Operation::Put { key, value } => {
+            Answer::Written(Some(map(key).put(&name(key), &value).wait()?))
+        }
+        Operation::CompareAndSet { key, expected, value } => {
+            Answer::Written(map(key).compare_and_set(&name(key), expected, &value).wait()?)
+        }
+        Operation::Remove { key } => Answer::Removed(map(key).remove(&name(key)).wait()?),
+        Operation::Add { counter, amount } => Answer::Sum(sum(counter).add(amount).wait()?),
+        Operation::GetSum { counter } => Answer::Sum(sum(counter).get().wait()?),
+        Operation::Transaction { ref conditions, ref steps } => {
+            let mut transaction = shared.transaction();
+            for &(key, version) in conditions {
+                transaction = transaction.if_version(&map(key), &name(key), version);
+            }
+            for &step in steps {
+                transaction = match step {
+                    Step::Put { key, value } => transaction.put(&map(key), &name(key), &value),
+                    Step::Remove { key } => transaction.remove(&map(key), &name(key)),
+                    Step::Add { counter, amount } => transaction.add(&sum(counter), amount),
+                };
+            }
+            match transaction.commit().wait() {
+                Ok(it) => Answer::Committed { versions: it.versions, sums: it.sums },
+                Err(Error::Conflict { key, .. }) => {
+                    Answer::Conflict { key: (0..KEYS).find(|it| name(*it) == key).unwrap() }
+                }
+                Err(error) => return Err(error),
+            }
+        }
     })
 }
 
@@ -38,7 +64,7 @@ fn client() {
     let shared = shared.within(Duration::from_secs(1));
     for line in io::stdin().lines() {
         let (object, operation): (Object, _) = serde_json::from_str(&line.unwrap()).unwrap();
-        let outcome = match perform(&shared, &object.to_string(), operation) {
+        let outcome = match perform(&shared, object, &operation) {
             Ok(answer) => Outcome::Answered(answer),
             Err(Error::Request(RequestError::Unknown | RequestError::NoReply { .. })) => {
                 Outcome::Unknown
@@ -80,7 +106,7 @@ impl Load {
     fn collect(&mut self, number: usize, process: &Node) -> bool {
         let Some((call, from)) = self.pending[number] else { return false };
         let Some(line) = process.find(from, |it| it.starts_with("outcome ")) else { return false };
-        let outcome = serde_json::from_str(&line["outcome ".len()..]).unwrap();
+        let outcome: Outcome = serde_json::from_str(&line["outcome ".len()..]).unwrap();
         let is_answered = matches!(outcome, Outcome::Answered(_));
         self.history.on_outcome(call, outcome);
         self.pending[number] = None;
@@ -94,15 +120,16 @@ impl Load {
                 true => self.history.choose_read(&mut self.rng),
                 false => self.history.choose_write(&mut self.rng),
             };
+            let line = json!([object, operation]).to_string();
             let pending = (self.history.on_call(object, operation), process.line_count());
-            process.write_line(&json!([object, operation]).to_string());
+            process.write_line(&line);
             pending
         });
     }
 }
 
 #[test]
-fn the_map_and_the_counter_are_linearizable_while_processes_fail() {
+fn maps_counters_and_transactions_are_linearizable_while_processes_fail() {
     let mut participants = Participants::start("linearizable_processes::client");
     let pending = vec![None; participants.processes.len()];
     let mut load = Load { history: History::default(), rng: SimRng::new(1), pending };
@@ -125,6 +152,7 @@ fn the_map_and_the_counter_are_linearizable_while_processes_fail() {
     }
     load.run(&mut participants.processes, None);
     drop(participants);
-    println!("{} answers, {} open writes", load.history.answers, load.history.open_writes());
+    let (answers, open_writes) = (load.history.answers().count(), load.history.open_writes());
+    println!("{answers} answers, {open_writes} open writes");
     load.history.check().unwrap_or_else(|error| panic!("{error}"));
 }

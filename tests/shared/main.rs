@@ -13,3 +13,5 @@ mod owners;
 #[cfg(target_os = "linux")]
 mod participants;
 mod simulated;
+mod simulated_jobs;
+mod simulator;

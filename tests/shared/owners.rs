@@ -1,13 +1,14 @@
 //! Members and remote clients are killed and suspended while they own a lock and a job.
 //!
-//! Each worker repeats a *turn*: it takes a job, acquires the lock, and releases both. Under load,
-//! any worker can lose them at any time, so the checks rely only on what the cluster has confirmed.
+//! Each worker repeats a *turn*: it takes a job, acquires the lock, releases it, and finishes the job.
+//! Under load, any worker can lose them at any time, so the checks rely only on what the cluster has
+//! confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, Receiver};
 use std::{io, process, thread};
 
-use kontiki::shared::{Error, Queue, SharedClient};
+use kontiki::shared::{Error, Job, Queue, SharedClient};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -44,6 +45,25 @@ struct Turn {
     ends: Option<(End, End)>,
 }
 
+/// Returns whether the job is finished by a transaction, which adds 1 to a counter of its name.
+fn is_counted(job: u64) -> bool {
+    !job.is_multiple_of(3)
+}
+
+fn finish(shared: &SharedClient, job: Job<u64>) -> End {
+    if !is_counted(*job) {
+        return job.done().wait().into();
+    }
+    let counter = shared.counter(job.to_string());
+    let commit =
+        || End::from(shared.transaction().done(&job).add(&counter, 1).commit().wait().map(drop));
+    // The repetition must have no effect if the first transaction had one.
+    match (commit(), commit()) {
+        (End::Unknown, End::Confirmed) => End::Confirmed,
+        (first, _) => first,
+    }
+}
+
 /// After an order, the worker holds the lock and the job until both are lost and a second order
 /// has arrived.
 fn take_turn(shared: &SharedClient, orders: &Receiver<()>) -> Result<(), Error> {
@@ -58,7 +78,7 @@ fn take_turn(shared: &SharedClient, orders: &Receiver<()>) -> Result<(), Error> 
         losses.into_iter().for_each(|lost| lost.wait().unwrap());
         orders.recv().unwrap();
     }
-    turn.ends = Some((guard.release().wait().into(), job.done().wait().into()));
+    turn.ends = Some((guard.release().wait().into(), finish(shared, job)));
     println!("turn {}", json!(turn));
     Ok(())
 }
@@ -125,7 +145,8 @@ impl Producer {
 #[test]
 fn tokens_increase_and_each_job_is_done_once_while_owners_fail() {
     let mut participants = Participants::start("owners::worker");
-    let queue = participants.client().queue("jobs");
+    let shared = participants.client();
+    let queue = shared.queue("jobs");
     let mut producer = Producer { queue, last_job: 0, pushed: BTreeSet::new() };
     // The turns of killed processes.
     let mut earlier = Vec::new();
@@ -167,6 +188,14 @@ fn tokens_increase_and_each_job_is_done_once_while_owners_fail() {
     println!("{} jobs, {} turns", producer.pushed.len(), turns.len());
     check_lock(&turns);
     check_jobs(&turns);
+    for job in producer.pushed.into_iter().filter(|job| is_counted(*job)) {
+        let effects = || shared.counter(job.to_string()).get().wait();
+        wait_until(
+            &format!("exactly one effect of the job {job}"),
+            &participants.processes,
+            || effects() == Ok(1),
+        );
+    }
 }
 
 /// A confirmed release proves that the worker has owned the lock during both of its steps.

@@ -33,7 +33,6 @@ impl Participants {
     pub fn start(test: &'static str) -> Participants {
         let cluster = Cluster::new(json!({
             "failure_timeout_ms": 500,
-            "tick_ms": 50,
             "snapshot_every": 50,
             "remote_clients": "all",
             "busy_poll_us": 0,
