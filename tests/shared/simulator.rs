@@ -18,7 +18,7 @@ pub const SEEDS: Range<u64> = if cfg!(debug_assertions) { 2..6 } else { 0..300 }
 
 /// Chooses the requests of all clients, and receives their outcomes.
 pub trait Load: Default + 'static {
-    /// What the load needs to know about a request when it ends.
+    /// The record of a request, which returns with its outcome.
     type Call;
 
     fn command(&mut self, rng: &mut SimRng) -> (Self::Call, Value);
@@ -67,6 +67,9 @@ impl<L: Load> Recorder<L> {
             let outcome = match reply {
                 // The command is committed, but the node does not have its reply.
                 Some(Value::Null) => Outcome::Unknown,
+                // A new cluster can start below feature level 3, and the simulator has no check
+                // that holds such commands back.
+                Some(reply) if reply["Err"][0] == "old_level" => Outcome::Refused,
                 Some(reply) => Outcome::Answered(reply),
                 None if result == RequestError::Unknown.to_string() => Outcome::Unknown,
                 None => Outcome::Refused,
