@@ -276,8 +276,7 @@ pub trait StateMachine: Any + Send {
     ///
     /// A requested tick follows the previous tick after at least 50 ms. With `tick_ms`, this distance
     /// is `tick_ms`, but at most one second. A new leader loses the time since the last tick, so a
-    /// long wait also gets earlier ticks: after a tenth of the remaining time, but after at least 1
-    /// and at most 10 seconds.
+    /// long wait also gets a tick each second.
     fn next_tick(&self) -> Option<Duration> {
         None
     }

@@ -18,9 +18,8 @@ use crate::types::ids::{Term, Time};
 const DISTANCE_US: u64 = 50_000;
 /// With regular ticks, the minimum distance is their interval, but at most this time.
 const MAX_DISTANCE_US: u64 = 1_000_000;
-/// A long wait gets a tick after a tenth of the remaining time, within these limits.
-const MIN_STEP_US: u64 = 1_000_000;
-const MAX_STEP_US: u64 = 10_000_000;
+/// A long wait gets a tick after this time. It is the most that a change of the leader loses.
+const MAX_STEP_US: u64 = 1_000_000;
 /// Number of consecutive ticks without a request that show that a leader appends regular ones.
 const REGULAR_TICKS: u64 = 8;
 
@@ -51,8 +50,7 @@ impl Leadership {
     /// Returns when to append a tick for a state machine that waits for this cluster time.
     fn next_step_at(&self, requested_us: u64) -> Time {
         let reached_at = self.started_at.plus(requested_us.saturating_sub(self.start_us));
-        let step_us = (reached_at.since(self.appended_at) / 10).clamp(MIN_STEP_US, MAX_STEP_US);
-        reached_at.min(self.appended_at.plus(step_us))
+        reached_at.min(self.appended_at.plus(MAX_STEP_US))
     }
 }
 
@@ -184,15 +182,15 @@ mod tests {
     #[test]
     fn a_long_wait_gets_earlier_ticks() {
         let mut ticks = leading(None);
-        let times = [u64::MAX, 60 * SECOND, 18 * SECOND, 16_300_000];
+        let times = [u64::MAX, 60 * SECOND, 2_300_000];
         let times = times.map(|requested_us| append(&mut ticks, Some(requested_us)));
-        assert_eq!(times, [10 * SECOND, 15 * SECOND, 16 * SECOND, 16_300_000]);
+        assert_eq!(times, [SECOND, 2 * SECOND, 2_300_000]);
     }
 
     #[test]
     fn a_skipped_tick_follows_after_the_minimum_distance() {
         for (interval_us, requested_us, skipped_us, appended_us) in [
-            (None, Some(u64::MAX), 10 * SECOND, 10_050_000),
+            (None, Some(u64::MAX), SECOND, 1_050_000),
             (Some(60 * SECOND), None, 60 * SECOND, 61 * SECOND),
         ] {
             let mut ticks = leading(interval_us);

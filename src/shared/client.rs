@@ -82,8 +82,8 @@ impl SharedClient {
     }
 
     /// Waits until the commands that this client has sent have ended, including the releases of
-    /// dropped guards, jobs and waits. Call it before a process exits, so that its locks are free at
-    /// once, and not only after their leases.
+    /// dropped guards, jobs and waits. Call it before a member stops. Otherwise, its last writes are
+    /// lost, and its locks are free only after a delay. It does not report writes that have failed.
     pub fn flush(&self) -> Operation<()> {
         let connection = self.0.connection.clone();
         Operation::start(async move { connection.flush().await })
@@ -127,7 +127,8 @@ impl SharedClient {
         Transaction::new(self.0.connection.clone())
     }
 
-    /// Returns all structures that have a key, a value other than 0, a job, an owner or a waiter. They
+    /// Returns all structures that have a key, a value other than 0, a job, an owner, a waiter or
+    /// a lock delay. They
     /// are sorted by kind and name. Thousands of them need several reads, between which they can change.
     pub fn list(&self) -> Operation<Vec<Structure>> {
         let connection = self.0.connection.clone();

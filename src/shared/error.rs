@@ -49,11 +49,17 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // These calls take no request id, which the usual text recommends.
+            Error::Request(RequestError::Unknown) => f.write_str(
+                "the outcome is unknown: the call may or may not take effect, now or later; the \
+                 cluster may have no majority",
+            ),
             Error::Request(error) => error.fmt(f),
             Error::TimedOut => f.write_str("the wait has timed out; the cluster works"),
             Error::Lost => f.write_str(
-                "the lock, the job or the held key was lost, because the node was marked down or \
-                 stopped, the cluster has not confirmed it in time, or another client has ended it",
+                "the lock, the job or the held key is no longer held: this process has ended it, or \
+                 it was lost, because the node was marked down or stopped, the cluster has not \
+                 confirmed it in time, or another client has ended it",
             ),
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
             Error::NoTicks => f.write_str(

@@ -88,7 +88,7 @@ impl Lock {
     /// released the lock, but at most for its lease or its lock delay. If you know that its process
     /// has ended, break the lock with a client
     /// [`without_lock_delay`](super::SharedClient::without_lock_delay). This also ends the wait
-    /// after an earlier break with the same token.
+    /// after an earlier break with the same token, or any [`LockDelay`](super::LockDelay).
     pub fn break_lock(&self, token: u64) -> Operation<bool> {
         let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
         self.claimer.connection.write(Ok(v2::Action::Break { lock, token, has_delay }), identity)
@@ -119,7 +119,8 @@ impl LockGuard {
     }
 
     /// Waits until [`is_held`](LockGuard::is_held) is `false`, or the lock is released. Stop the work
-    /// then, and drop the guard. You can drop the wait, and call this function again.
+    /// then, and drop the guard. You can drop the wait, and call this function again. It has no time
+    /// limit, whatever the client's `within` is.
     pub fn lost(&self) -> Operation<()> {
         self.0.lost()
     }

@@ -34,8 +34,8 @@ impl<V> Map<V> {
     }
 
     /// Returns a handle whose writes expire after this much cluster time, unless their key is written
-    /// again. A key never expires early, but up to two ticks late, and the time without a leader does
-    /// not count.
+    /// again. A key never expires early, but [a little late](crate::guide::shared#time). A held key
+    /// does not expire.
     pub fn expiring(&self, ttl: Duration) -> Map<V> {
         Map { ttl_ms: Some(millis(ttl)), ..self.clone() }
     }
@@ -115,8 +115,8 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
     /// the lease or the member of this client. Needs feature level 3.
     ///
-    /// A later write changes the value, and the key stays held. The guard is lost if the key is
-    /// removed, or if another call holds it. A time to live of this handle does not apply.
+    /// It replaces an ordinary key, too. A later write changes the value, and the key stays held. The
+    /// guard is lost if the key is removed, or if another call holds it. No time to live applies.
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
         let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
         let value = encode_value(value);

@@ -62,7 +62,7 @@ pub use self::counter::Counter;
 pub use self::error::Error;
 pub use self::format::{MAX_CLAIMS, MAX_LABEL_BYTES, MAX_LISTED, MAX_NAME_BYTES};
 pub use self::format::{MAX_STATE_BYTES, MAX_STEPS, MAX_VALUE_BYTES};
-pub use self::listing::{Owner, Structure, StructureKind};
+pub use self::listing::{LockDelay, Owner, Structure, StructureKind};
 pub use self::lock::{Lock, LockGuard};
 pub use self::map::{HeldKey, Map, Prefix};
 pub use self::operation::Operation;

@@ -155,7 +155,7 @@ fn a_directory_with_format_2_opens() {
         let counts = (it.size, it.delayed, it.set_aside);
         format!("{} {} {counts:?} {owners:?}", it.kind.as_str(), it.name)
     });
-    // The restore has ended the claims in the snapshot.
+    // The restore has ended the claims in the snapshot, and left a lock delay.
     let expected = [
         r#"map log (1, 0, 0) ["writer"]"#,
         "counter log (7, 0, 0) []",
@@ -163,6 +163,7 @@ fn a_directory_with_format_2_opens() {
         "queue log (1, 1, 1) []",
         "queue snapshot (1, 1, 1) []",
         r#"lock log (0, 0, 0) ["writer"]"#,
+        "lock snapshot (0, 0, 0) []",
     ];
     assert_eq!(Vec::from_iter(list), expected);
     let owner = shared.lock("log").owner().wait().unwrap().unwrap();

@@ -5,6 +5,7 @@
 //! lock, not to the next owner, which may give up before it has passed.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use crate::Topic;
 use crate::shared::format::{ClaimId, MAX_CLAIMS, Text};
@@ -37,18 +38,12 @@ record! {
         pub length_ms: u64,
         /// Less than the tokens of all owners that have to wait for it.
         pub number: u64,
+        /// The number with which an operator ends it: the token of a broken claim, or else `number`.
+        pub token: u64,
         /// The member whose restart ends the delay.
         pub member: Option<Text>,
         /// The broken claim whose release ends the delay.
-        pub claim: Option<BrokenClaim>,
-    }
-}
-
-record! {
-    #[derive(Copy)]
-    pub struct BrokenClaim {
-        pub id: ClaimId,
-        pub token: u64,
+        pub claim: Option<ClaimId>,
     }
 }
 
@@ -77,6 +72,14 @@ impl Delays {
         self.by_member.insert(member, delay_ms);
     }
 
+    pub fn get(&self, lock: &str) -> Option<&Delay> {
+        self.by_lock.get(lock)
+    }
+
+    pub fn next_name(&self, from: Bound<&str>) -> Option<&Text> {
+        self.by_lock.range::<str, _>((from, Bound::Unbounded)).next().map(|(name, _)| name)
+    }
+
     /// Returns the delay of a lock in milliseconds, or 0.
     pub fn of_lock(&self, lock: &str) -> u64 {
         self.by_lock.get(lock).map_or(0, |delay| delay.length_ms)
@@ -94,7 +97,7 @@ impl Delays {
         let length_ms = if has_stopped { stated_ms.min(STOP_DELAY_MS) } else { stated_ms };
         for lock in locks {
             let (number, member) = (journal.next_number(), Some(member.clone()));
-            self.start(lock, Delay { length_ms, number, member, claim: None });
+            self.start(lock, Delay { length_ms, number, token: number, member, claim: None });
         }
         self.limit(journal);
     }
@@ -103,12 +106,12 @@ impl Delays {
     pub fn on_break(
         &mut self,
         lock: Text,
-        claim: BrokenClaim,
+        (id, token): (ClaimId, u64),
         length_ms: u64,
         journal: &mut Journal,
     ) {
         let number = journal.next_number();
-        self.start(lock, Delay { length_ms, number, member: None, claim: Some(claim) });
+        self.start(lock, Delay { length_ms, number, token, member: None, claim: Some(id) });
         self.limit(journal);
     }
 
@@ -116,9 +119,9 @@ impl Delays {
         // The former owner may itself have been waiting for an earlier one.
         if let Some(earlier) = self.take(&lock) {
             let length_ms = delay.length_ms.max(earlier.length_ms);
-            delay = Delay { length_ms, member: None, claim: None, ..delay };
+            delay = Delay { length_ms, token: delay.number, member: None, claim: None, ..delay };
         }
-        self.by_claim.extend(delay.claim.map(|claim| (claim.id, lock.clone())));
+        self.by_claim.extend(delay.claim.map(|id| (id, lock.clone())));
         self.by_lock.insert(lock, delay);
     }
 
@@ -148,10 +151,10 @@ impl Delays {
         }
     }
 
-    /// Ends the delay for the broken claim with this token. Returns whether there was one.
-    pub fn end_for_broken(&mut self, lock: &Text, token: u64, journal: &mut Journal) -> bool {
-        let claim = self.by_lock.get(lock).and_then(|delay| delay.claim);
-        claim.filter(|claim| claim.token == token).map(|_| self.remove(lock, journal)).is_some()
+    /// Ends the delay with this `Delay::token`. Returns whether there was one.
+    pub fn cancel(&mut self, lock: &Text, token: u64, journal: &mut Journal) -> bool {
+        let exists = self.get(lock).is_some_and(|delay| delay.token == token);
+        exists.then(|| self.remove(lock, journal)).is_some()
     }
 
     /// Ends the delay for which the owner with this token has waited.
@@ -192,7 +195,7 @@ impl Delays {
     fn take(&mut self, lock: &Text) -> Option<Delay> {
         let delay = self.by_lock.remove(lock)?;
         self.timers.set(lock, None);
-        delay.claim.and_then(|claim| self.by_claim.remove(&claim.id));
+        delay.claim.and_then(|id| self.by_claim.remove(&id));
         Some(delay)
     }
 

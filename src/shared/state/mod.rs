@@ -27,7 +27,7 @@ use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, T
 
 use self::claims::{Claim, Claims, Resource, SavedClaim};
 use self::counters::Counters;
-use self::delays::{BrokenClaim, Delays};
+use self::delays::Delays;
 use self::journal::{Journal, refuse};
 use self::maps::Maps;
 use self::queues::Queues;
@@ -174,11 +174,13 @@ impl Shared {
         })
     }
 
-    /// Sets or removes a key, and returns its version. A removal also ends the claim that holds it.
+    /// Sets or removes a key, and returns its version. A removal also ends the claim that holds it,
+    /// and a held key does not expire.
     fn write(&mut self, key: (Text, Text), value: Option<Text>, ttl_ms: Option<u64>) -> u64 {
         if value.is_none() {
             self.remove_holder(&key);
         }
+        let ttl_ms = ttl_ms.filter(|_| self.claims.holder_of_key(&key).is_none());
         self.maps.write(key, value, ttl_ms, &mut self.journal)
     }
 
@@ -329,7 +331,7 @@ impl Shared {
     fn break_lock(&mut self, lock: Text, token: u64, has_delay: bool) -> bool {
         let owner = self.claims.owner(lock.clone()).filter(|(_, it)| it.token == Some(token));
         let Some((id, _)) = owner else {
-            return !has_delay && self.delays.end_for_broken(&lock, token, &mut self.journal);
+            return !has_delay && self.delays.cancel(&lock, token, &mut self.journal);
         };
         if has_delay {
             self.delay_after(id);
@@ -343,7 +345,7 @@ impl Shared {
         let Some(claim) = self.claims.get(id).filter(|claim| claim.owns_lock()) else { return };
         let of_member = || self.delays.of_member(claim.member.as_ref()?);
         if let Some(length_ms) = self.claims.lease_ms(id).or_else(of_member) {
-            let broken = BrokenClaim { id, token: claim.token.unwrap_or_default() };
+            let broken = (id, claim.token.unwrap_or_default());
             self.delays.on_break(claim.name.clone(), broken, length_ms, &mut self.journal);
         }
     }
