@@ -62,18 +62,18 @@ impl Claim {
         limits: Limits,
     ) -> Result<Claim, Error> {
         // Forked processes would repeat the numbers of any generator in memory.
-        let random = || {
-            getrandom::u64().map_err(|it| Error::Limit(format!("cannot get a random number: {it}")))
-        };
+        let random = getrandom::u64()
+            .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
+        let now = monotonic_time();
         Ok(Claim {
-            id: (random()?, random()?),
+            id: (now.as_micros() as u64, random),
             cluster_changes: connection.cluster_changes(),
             connection,
             member_token,
             process_id: std::process::id(),
             is_format_2: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
-            tenure: Mutex::new(Tenure::new(limits, monotonic_time())),
+            tenure: Mutex::new(Tenure::new(limits, now)),
             waiters: Mutex::default(),
         })
     }

@@ -62,7 +62,8 @@ pub(super) struct Maps {
 #[derive(Clone, Default)]
 struct MapState {
     items: BTreeMap<Text, Item>,
-    by_version: BTreeMap<u64, Text>,
+    /// The same items, so that a page needs no search for each key.
+    by_version: BTreeMap<u64, Change>,
     /// The number of items that are not tombstones.
     len: usize,
     horizon: u64,
@@ -146,14 +147,16 @@ impl Maps {
             None => _ = self.tombstones.insert(version, map.clone()),
         }
         self.timers.set(&(map, key.clone()), timer.filter(|_| value.is_some()));
-        state.by_version.insert(version, key.clone());
+        state
+            .by_version
+            .insert(version, Change { key: key.clone(), version, value: value.clone() });
         state.items.insert(key, Item { version, value });
     }
 
     fn drop_oldest_tombstone(&mut self) {
         let (version, name) = self.tombstones.pop_first().expect("a tombstone");
         let state = self.by_name.get_mut(&name).expect("the map of a tombstone");
-        state.items.remove(&state.by_version.remove(&version).expect("the key of a tombstone"));
+        state.items.remove(&state.by_version.remove(&version).expect("a tombstone").key);
         state.horizon = version;
         if state.items.is_empty() {
             self.by_name.remove(&name);
@@ -196,20 +199,19 @@ impl Maps {
         let (after, base) = if is_reset { (0, revision) } else { (after, base) };
         let mut page = Page { is_reset, after, base, has_more: false, items: Vec::new() };
         let mut bytes = 0;
-        for key in state.changed_keys(keys, after) {
+        for change in state.changes_of(keys, after) {
             if bytes >= PAGE_BYTES {
                 return Some(Page { has_more: true, ..page });
             }
-            let Item { version, value } = state.items[key].clone();
-            if value.is_some() || version > base {
-                bytes += cost(&[key, value.as_deref().unwrap_or_default()]);
-                page.after = version;
-                page.items.push(Change { key: key.clone(), version, value });
+            if change.value.is_some() || change.version > base {
+                bytes += cost(&[&change.key, change.value.as_deref().unwrap_or_default()]);
+                page.after = change.version;
+                page.items.push(change.clone());
             }
         }
         let has_skipped_many = || {
             matches!(keys, Keys::Prefix(prefix) if !prefix.is_empty())
-                && state.newer_keys(after).nth(MAX_SKIPPED).is_some()
+                && state.changes_after(after).nth(MAX_SKIPPED).is_some()
         };
         (is_reset || !page.items.is_empty() || has_skipped_many())
             .then_some(Page { after: revision, ..page })
@@ -254,31 +256,31 @@ impl MapState {
         items.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
-    fn newer_keys(&self, after: u64) -> impl Iterator<Item = &Text> + Clone {
-        self.by_version.range((Excluded(after), Unbounded)).map(|(_, key)| key)
+    fn changes_after(&self, after: u64) -> impl Iterator<Item = &Change> + Clone {
+        self.by_version.range((Excluded(after), Unbounded)).map(|(_, change)| change)
     }
 
     /// Returns the keys that have changed after a version, in the order of their versions. It visits
     /// the keys of the prefix or the changed keys of the map, whichever are fewer.
-    fn changed_keys<'a>(
+    fn changes_of<'a>(
         &'a self,
         keys: Keys<'a>,
         after: u64,
-    ) -> Box<dyn Iterator<Item = &'a Text> + 'a> {
+    ) -> Box<dyn Iterator<Item = &'a Change> + 'a> {
         let mut items = match keys {
             Keys::One(key) => Vec::from_iter(self.items.get_key_value(key)),
-            Keys::Prefix("") => return Box::new(self.newer_keys(after)),
+            Keys::Prefix("") => return Box::new(self.changes_after(after)),
             Keys::Prefix(prefix) => {
-                let (newer, matching) = (self.newer_keys(after), self.with_prefix(prefix));
+                let (newer, matching) = (self.changes_after(after), self.with_prefix(prefix));
                 let fewer = newer.clone().zip(matching.clone()).take(MAX_SORTED).count();
                 if matching.clone().nth(fewer).is_some() {
-                    return Box::new(newer.filter(move |key| key.starts_with(prefix)));
+                    return Box::new(newer.filter(move |it| it.key.starts_with(prefix)));
                 }
                 matching.collect()
             }
         };
         items.retain(|(_, item)| item.version > after);
         items.sort_unstable_by_key(|(_, item)| item.version);
-        Box::new(items.into_iter().map(|(key, _)| key))
+        Box::new(items.into_iter().map(|(_, item)| &self.by_version[&item.version]))
     }
 }
