@@ -1,5 +1,5 @@
 //! Measures how the costs of `kontiki::shared` grow from N to 10 N keys, jobs, held keys or
-//! structures: `cargo bench --bench structures`. No ratio should exceed 11.
+//! structures: `cargo bench --bench structures`. A ratio of 10 is linear.
 //!
 //! ```text
 //!   --rounds N       number of rounds (default: 3)
@@ -22,7 +22,7 @@
 //! so run it on an idle host.
 
 use std::alloc::System;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -168,6 +168,11 @@ fn keys(cluster: &Cluster, n: usize) -> Result {
     let (large, small) = (map.prefix("0/"), map.prefix("small/"));
     let write = || run_all((0..n).map(|it| map.put(&key(it), &it)));
     run_all((0..10).map(|it| map.put(&format!("small/{it}"), &it)))?;
+    measure("a plain BTreeMap, for comparison", || {
+        let mut plain = BTreeMap::new();
+        (0..n).for_each(|it| _ = plain.insert(key(it), it));
+        expect("keys", plain.len(), n)
+    })?;
     measure("put", write)?;
     measure("read the map", || expect("keys", map.changes_since(0).wait()?.changed.len(), n + 10))?;
     measure("read half of it by prefix", || {
