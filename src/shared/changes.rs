@@ -19,8 +19,8 @@ pub struct Versioned<V> {
     pub version: u64,
 }
 
-/// The difference between an earlier version of a [`Map`](super::Map) and a later one. A key that has changed
-/// several times appears once.
+/// The difference between an earlier version of a [`Map`](super::Map) and a later one. A key that has
+/// changed several times appears once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Changes<V> {

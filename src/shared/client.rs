@@ -46,8 +46,8 @@ impl SharedClient {
         SharedClient(Claimer::new(Connection::remote(cluster), Some(lease), default_label()))
     }
 
-    /// Returns a client whose locks, jobs and held keys end if it cannot renew them for this time, which is at
-    /// least 100 ms. A thread renews them after each quarter of it.
+    /// Returns a client whose locks, jobs and held keys end if it cannot renew them for this time,
+    /// which is at least 100 ms. A thread renews them after each quarter of it.
     ///
     /// At a member, the lease replaces the failure detector. Its locks then survive short pauses.
     pub fn lease(&self, ttl: Duration) -> SharedClient {

@@ -15,8 +15,8 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// The call has already sent its first request, so a write continues if you drop this value, as long as
 /// its node or remote client runs. Before a member stops, call [`flush`](super::SharedClient::flush).
 ///
-/// A wait for a lock, a job, a held key or a change makes progress only while you wait for it, and ends if you drop it.
-/// Until then, it can own a lock or a job that it has not returned yet.
+/// A wait for a lock, a job, a held key or a change makes progress only while you wait for it, and ends
+/// if you drop it. Until then, it can own a lock or a job that it has not returned yet.
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.
