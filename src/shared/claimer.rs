@@ -244,8 +244,6 @@ impl OwnedClaim {
             return Ok(());
         }
         let ends_at = monotonic_time().saturating_add(Duration::from_millis(delay_ms));
-        let claim = Arc::clone(&self.claim);
-        let _ = self.keeper.send(Duty::EndDelay { claim, lock: lock.clone(), token, at: ends_at });
         // The watch is the timer. It ends early if the former owner has restarted or released.
         let mut known_ms = delay_ms;
         while known_ms > 0

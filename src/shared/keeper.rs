@@ -18,7 +18,7 @@ use crate::{RequestError, Status, monotonic_time};
 use super::claim::{self, Claim};
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{ClaimId, Command, Text, v1, v2};
+use super::format::{ClaimId, Command, v1, v2};
 use super::operation::Operation;
 use super::tenure::{Step, Tenure};
 
@@ -56,13 +56,6 @@ pub(super) enum Duty {
         claim: Arc<Claim>,
         release: Release,
         sent: Operation<bool>,
-    },
-    /// Reports when a lock delay has passed, so that later owners need not wait for it.
-    EndDelay {
-        claim: Arc<Claim>,
-        lock: Text,
-        token: u64,
-        at: Duration,
     },
 }
 
@@ -139,11 +132,6 @@ impl Keeper {
                 }
                 Poll::Ready(_) => _ = self.claims.remove(&claim.id),
             },
-            Duty::EndDelay { at, .. } if monotonic_time() < at => return Some(duty),
-            Duty::EndDelay { claim, lock, token, .. } => {
-                // If this command fails, the cluster time ends the delay.
-                drop(claim.connection.clone().urgent().send(v2::Action::EndDelay { lock, token }));
-            }
         }
         None
     }

@@ -36,9 +36,7 @@ record! {
 record! {
     pub struct Delay {
         pub length_ms: u64,
-        /// Less than the tokens of all owners that have to wait for it.
-        pub number: u64,
-        /// The number with which an operator ends it: the token of a broken claim, or else `number`.
+        /// The number with which an operator ends it: the token of a broken claim, or else a new one.
         pub token: u64,
         /// The member whose restart ends the delay.
         pub member: Option<Text>,
@@ -54,7 +52,7 @@ pub(super) struct Delays {
     by_lock: BTreeMap<Text, Delay>,
     /// The lock of each `Delay::claim`.
     by_claim: BTreeMap<ClaimId, Text>,
-    /// Delays also end without a next owner.
+    /// They end the delays, also without a next owner.
     timers: Timers<Text>,
 }
 
@@ -96,8 +94,8 @@ impl Delays {
         let Some((member, stated_ms)) = self.by_member.remove_entry(member) else { return };
         let length_ms = if has_stopped { stated_ms.min(STOP_DELAY_MS) } else { stated_ms };
         for lock in locks {
-            let (number, member) = (journal.next_number(), Some(member.clone()));
-            self.start(lock, Delay { length_ms, number, token: number, member, claim: None });
+            let (token, member) = (journal.next_number(), Some(member.clone()));
+            self.start(lock, Delay { length_ms, token, member, claim: None }, journal);
         }
         self.limit(journal);
     }
@@ -110,17 +108,20 @@ impl Delays {
         length_ms: u64,
         journal: &mut Journal,
     ) {
-        let number = journal.next_number();
-        self.start(lock, Delay { length_ms, number, token, member: None, claim: Some(id) });
+        self.start(lock, Delay { length_ms, token, member: None, claim: Some(id) }, journal);
         self.limit(journal);
     }
 
-    fn start(&mut self, lock: Text, mut delay: Delay) {
+    fn start(&mut self, lock: Text, mut delay: Delay, journal: &mut Journal) {
         // The former owner may itself have been waiting for an earlier one.
         if let Some(earlier) = self.take(&lock) {
             let length_ms = delay.length_ms.max(earlier.length_ms);
-            delay = Delay { length_ms, token: delay.number, member: None, claim: None, ..delay };
+            delay = Delay { length_ms, token: journal.next_number(), member: None, claim: None };
         }
+        self.insert(lock, delay);
+    }
+
+    fn insert(&mut self, lock: Text, delay: Delay) {
         self.by_claim.extend(delay.claim.map(|id| (id, lock.clone())));
         self.by_lock.insert(lock, delay);
     }
@@ -128,9 +129,9 @@ impl Delays {
     /// Keeps the newest delays. The oldest ones have most likely passed.
     fn limit(&mut self, journal: &mut Journal) {
         if let Some(excess @ 1..) = self.by_lock.len().checked_sub(MAX_CLAIMS) {
-            let mut numbers = Vec::from_iter(self.by_lock.values().map(|delay| delay.number));
-            let first_kept = *numbers.select_nth_unstable(excess).1;
-            self.remove_if(|delay| delay.number < first_kept, journal);
+            let mut tokens = Vec::from_iter(self.by_lock.values().map(|delay| delay.token));
+            let first_kept = *tokens.select_nth_unstable(excess).1;
+            self.remove_if(|delay| delay.token < first_kept, journal);
         }
     }
 
@@ -155,13 +156,6 @@ impl Delays {
     pub fn cancel(&mut self, lock: &Text, token: u64, journal: &mut Journal) -> bool {
         let exists = self.get(lock).is_some_and(|delay| delay.token == token);
         exists.then(|| self.remove(lock, journal)).is_some()
-    }
-
-    /// Ends the delay for which the owner with this token has waited.
-    pub fn end(&mut self, lock: &Text, token: u64, journal: &mut Journal) {
-        if self.by_lock.get(lock).is_some_and(|delay| delay.number < token) {
-            self.remove(lock, journal);
-        }
     }
 
     pub fn next_tick_ms(&self) -> Option<u64> {
@@ -211,7 +205,7 @@ impl Delays {
     pub fn load(saved: SavedDelays) -> Delays {
         let mut delays = Delays { by_member: saved.members, ..Delays::default() };
         for SavedDelay { lock, delay, timer } in saved.locks {
-            delays.start(lock.clone(), delay);
+            delays.insert(lock.clone(), delay);
             delays.timers.set(&lock, timer);
         }
         delays

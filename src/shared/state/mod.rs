@@ -153,10 +153,6 @@ impl Shared {
             }
             v2::Action::Renew { ids } => ids.into_iter().map(|id| self.claims.renew(id)).collect(),
             v2::Action::Withdraw { id } => self.release(id, End::Withdrawn).into(),
-            v2::Action::EndDelay { lock, token } => {
-                self.delays.end(&lock, token, &mut self.journal);
-                Value::Null
-            }
             v2::Action::Break { lock, token, has_delay } => {
                 self.break_lock(lock, token, has_delay).into()
             }
@@ -682,17 +678,11 @@ mod tests {
         for (number, member) in (1..).zip(["a", "b", "c", "d"]) {
             join_and_claim(&mut state, member, number);
         }
-        let end_delay = |state: &mut Shared, token| {
-            run(state, v2::Action::EndDelay { lock: "a".into(), token }).unwrap();
-            state.delays.of_lock("a")
-        };
-        let first = token(&state, 1).flatten().unwrap();
         assert_eq!(change(&mut state, "a", false, false), 900);
         run(&mut state, v1::Action::Release { id: (0, 2), is_done: false }).unwrap();
         assert_eq!(change(&mut state, "c", false, true), 900);
         assert_eq!(change(&mut state, "c", true, true), 900);
-        let last = token(&state, 4).flatten().unwrap();
-        assert_eq!([first, last].map(|token| end_delay(&mut state, token)), [900, 0]);
+        assert!(token(&state, 4).flatten().is_some());
     }
 
     #[test]
@@ -802,7 +792,10 @@ mod tests {
                 v1::Action::Write { map: name, key, value, expected: None, ttl_ms }.into()
             }
             11 => v2::Action::Join { member: name, delay_ms: b * 9 }.into(),
-            12 => v2::Action::EndDelay { lock: name, token: b * 9 }.into(),
+            12 => {
+                let token = state.delays.get(&name)?.token;
+                v2::Action::Break { lock: name, token, has_delay: false }.into()
+            }
             13 => claim(Target::Lock { name, may_wait: b > 0, value: Some(value) }),
             14 => claim(Target::Job { queue: name, max_attempts: (a < 3).then_some(1) }),
             15 => claim(Target::Key { map: name, key: key.clone(), value }),

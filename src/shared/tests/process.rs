@@ -376,12 +376,6 @@ impl OwnedClaim {
         let at = process.world.now.get() + known_ms;
         if known_ms > 0 {
             process.world.count("lock delays");
-            let (keeper, end) =
-                (Rc::clone(process), Action::EndDelay { lock: lock.clone(), token });
-            process.add_duty(async move {
-                keeper.sleep_until(at).await;
-                keeper.send(Request::Command(end.into()));
-            });
         }
         while known_ms > 0 && process.world.now.get() < at {
             process.check_time(ends_at)?;
