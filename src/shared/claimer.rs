@@ -44,8 +44,8 @@ impl Claimer {
         Claimer { connection, lease, has_lock_delay: true, label, state: Arc::default() }
     }
 
-    /// Waits until a claim is granted. The wait times out at once for a lock that has an owner, if it
-    /// may not wait.
+    /// Waits until a claim is granted. Without `may_wait`, a lock that has an owner causes `TimedOut`
+    /// at once.
     pub async fn acquire(&self, target: Target) -> Result<(OwnedClaim, ClaimState), Error> {
         let wait = self.connection.start_wait()?;
         loop {
@@ -106,7 +106,7 @@ impl Claimer {
     }
 
     /// Sends a claim in the newest format that the cluster accepts. Returns `None` if the session has
-    /// ended, and `Some(None)` if the claim may not wait.
+    /// ended, and `Some(None)` if the claim would have to wait and may not.
     async fn send_claim(
         &self,
         claim: &Claim,
@@ -115,15 +115,17 @@ impl Claimer {
     ) -> Result<Option<Option<ClaimState>>, Error> {
         let (id, label) = (claim.id, self.label.clone());
         let old = in_format_1(id, target, &holder);
-        let new = v2::Action::Claim { id, target: target.clone(), holder, label };
-        if old.is_none() || connection.may_have_format_2().await? {
+        let send_new = || {
             claim.set_format_2(true);
-            match connection.try_command(new).await {
-                Err(error) if is_refused(&error) && old.is_some() => claim.set_format_2(false),
+            connection.try_command(v2::Action::Claim { id, target: target.clone(), holder, label })
+        };
+        let Some(old) = old else { return send_new().await };
+        if connection.may_have_format_2().await? {
+            match send_new().await {
+                Err(error) if is_refused(&error) => claim.set_format_2(false),
                 result => return result,
             }
         }
-        let old = old.expect("a claim without format 1 has ended above");
         // A claim of format 1 is always queued.
         if let Target::Lock { name, may_wait: false, .. } = target
             && !connection.ask::<Value>(v1::Query::Owner { lock: name.clone() }).await?.is_null()

@@ -33,7 +33,7 @@ const MAX_RENEWED: usize = 256;
 pub(super) enum Release {
     Done,
     NotDone,
-    /// It has not received the claim, so a job counts no attempt.
+    /// The program has not received the claim, so a job counts no attempt.
     Unused,
 }
 
@@ -98,14 +98,19 @@ impl Keeper {
                 false
             });
         }
-        self.max_renewed = self.max_renewed.div_ceil(if is_too_large { 4 } else { 1 });
+        if is_too_large {
+            self.max_renewed = self.max_renewed.div_ceil(4);
+        }
         // All claims have the same node or remote client.
         let Some(connection) = self.claims.values().next().map(|it| it.connection.clone()) else {
-            return (self.confirmations, self.renewals) = Default::default();
+            self.confirmations.clear();
+            self.renewals.clear();
+            return;
         };
         let status = connection.as_member().map(|member| member.node().check_committed_entry());
-        let now = (status.as_ref().and_then(|it| it.fencing_token), connection.cluster_changes());
-        let has_changed = std::mem::replace(&mut self.visited_with, now) != now;
+        let current =
+            (status.as_ref().and_then(|it| it.fencing_token), connection.cluster_changes());
+        let has_changed = std::mem::replace(&mut self.visited_with, current) != current;
         if has_replies || has_changed || monotonic_time() >= self.next_visit_at {
             self.visit_claims(&connection, status.as_ref());
         }
@@ -115,7 +120,7 @@ impl Keeper {
     fn perform(&mut self, duty: Duty, has_client: bool) -> Option<Duty> {
         match duty {
             Duty::Keep(claim) => {
-                // The member may have been marked down before the last visit.
+                // The member may have been marked down before the last visit. This call notices it.
                 claim.time_left();
                 self.next_visit_at =
                     self.next_visit_at.min(claim.update(|it, _| it.next_step_at()));

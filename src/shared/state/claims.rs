@@ -24,7 +24,7 @@ record! {
         pub name: Text,
         /// `None` if it has a lease.
         pub member: Option<Text>,
-        /// `None` if it has format 1. Its job then counts no attempt.
+        /// `None` if it has format 1.
         pub label: Option<Text>,
         pub ticket: u64,
         pub token: Option<u64>,
@@ -76,6 +76,10 @@ impl Claim {
 
     pub fn resource(&self) -> Resource {
         (self.kind, self.name.clone())
+    }
+
+    pub fn is_format_2(&self) -> bool {
+        self.label.is_some()
     }
 
     pub fn owns_lock(&self) -> bool {

@@ -93,8 +93,8 @@ impl Shared {
                 self.needs_format_2 = true;
                 self.execute_v2(action)
             }
-            // The node checks no commands if an untyped state machine wraps this one. Older nodes skip
-            // the command then.
+            // The node cannot refuse this command if an untyped state machine wraps this one. Older
+            // nodes skip it then, so it must change nothing here.
             Message::V2(_) => Err(refuse(refusal::OLD_LEVEL, "")),
         }
     }
@@ -307,10 +307,11 @@ impl Shared {
         for id in ids {
             let Some(claim) = self.claims.remove(id, &mut self.journal) else { continue };
             resources.insert(claim.resource());
-            let Claim { name, label, key, job, max_attempts, .. } = claim;
+            let counts_attempts = claim.is_format_2();
+            let Claim { name, key, job, max_attempts, .. } = claim;
             match (job, end) {
                 (Some(job), End::Done) => self.journal.bytes -= queues::cost_of(&name, &job.value),
-                (Some(job), End::Failed) if label.is_some() => {
+                (Some(job), End::Failed) if counts_attempts => {
                     self.queues.on_attempt_failed(&name, job, max_attempts);
                 }
                 (Some(job), _) => self.queues.insert(&name, job, None),
@@ -323,21 +324,22 @@ impl Shared {
         resources.iter().for_each(|resource| self.grant(resource));
     }
 
-    /// Returns whether this token has owned the lock, or has delayed it.
+    /// Ends the claim that owns the lock with this token. Without `has_delay`, it can also end a delay
+    /// with this token. Returns whether it has ended either.
     fn break_lock(&mut self, lock: Text, token: u64, has_delay: bool) -> bool {
         let owner = self.claims.owner(lock.clone()).filter(|(_, it)| it.token == Some(token));
         let Some((id, _)) = owner else {
             return !has_delay && self.delays.cancel(&lock, token, &mut self.journal);
         };
         if has_delay {
-            self.delay_after(id);
+            self.delay_next_owner(id);
         }
         self.end_claims([id], End::Failed);
         true
     }
 
     /// Lets the next owner of a lock wait until this claim, which is about to end, knows of its loss.
-    fn delay_after(&mut self, id: ClaimId) {
+    fn delay_next_owner(&mut self, id: ClaimId) {
         let Some(claim) = self.claims.get(id).filter(|claim| claim.owns_lock()) else { return };
         let of_member = || self.delays.of_member(claim.member.as_ref()?);
         if let Some(length_ms) = self.claims.lease_ms(id).or_else(of_member) {
@@ -419,7 +421,7 @@ impl Replicated for Shared {
         self.needs_format_2 = true;
         self.journal.skip_to(unix_time);
         let ids = Vec::from_iter(self.claims.iter().map(|(id, _)| id));
-        ids.iter().for_each(|id| self.delay_after(*id));
+        ids.iter().for_each(|id| self.delay_next_owner(*id));
         self.end_claims(ids, End::Withdrawn);
         self.maps.on_restore(&mut self.journal);
     }
