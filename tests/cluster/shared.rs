@@ -15,23 +15,23 @@ use crate::common::single::{single_node_config, start_node};
 use crate::common::{Cluster, ClusterBuilder, TIMEOUT, ask, ms, until};
 
 /// A busy machine must not cause a member to be marked down.
-fn builder(mut keys: Value) -> ClusterBuilder {
+pub fn builder(voters: usize, mut keys: Value) -> ClusterBuilder {
     keys["failure_timeout_ms"] = json!(2_000);
     let machine = |config: Config| config.state_machine(|_| Shared::default());
-    ClusterBuilder::voters(3).keys(keys).configure(machine)
+    ClusterBuilder::voters(voters).keys(keys).configure(machine)
 }
 
-fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
+pub fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
     SharedClient::new(cluster.node(node_index)).within(TIMEOUT)
 }
 
-fn remote(cluster: &Cluster) -> SharedClient {
+pub fn remote(cluster: &Cluster) -> SharedClient {
     SharedClient::remote(&Remote::connect(&cluster.configs[0]).unwrap()).within(TIMEOUT)
 }
 
 #[test]
 fn a_map_has_versions_at_members_and_at_remote_clients() {
-    let cluster = builder(json!({})).start();
+    let cluster = builder(3, json!({})).start();
     for (name, shared) in [("a", member(&cluster, 1)), ("b", remote(&cluster))] {
         let map = shared.map::<u128>(name);
         let first = map.compare_and_set("key", None, &u128::MAX).wait().unwrap().unwrap();
@@ -75,7 +75,7 @@ fn limits_and_missing_ticks_are_clear_errors() {
 
 #[test]
 fn a_key_expires_and_its_watcher_learns_of_it() {
-    let cluster = builder(json!({ "tick_ms": 10 })).start();
+    let cluster = builder(3, json!({ "tick_ms": 10 })).start();
     let map = remote(&cluster).map::<u8>("map");
     let version = map.expiring(ms(300)).put("short", &1).wait().unwrap();
     let expiry = map.key_changes_since("short", version);
@@ -87,7 +87,7 @@ fn a_key_expires_and_its_watcher_learns_of_it() {
 
 #[test]
 fn a_copy_follows_the_map_across_snapshots_and_restarts() {
-    let mut cluster = builder(json!({ "snapshot_every": 10 })).durable().start();
+    let mut cluster = builder(3, json!({ "snapshot_every": 10 })).durable().start();
     (0..3).for_each(|node_index| cluster.wait_voter(node_index));
     let (mut expected, mut copy, mut version) = (BTreeMap::new(), BTreeMap::new(), 0);
     for round in 0..3 {
@@ -113,7 +113,7 @@ fn a_copy_follows_the_map_across_snapshots_and_restarts() {
 
 #[test]
 fn a_timeout_differs_from_an_outage() {
-    let mut cluster = builder(json!({})).start();
+    let mut cluster = builder(3, json!({})).start();
     let version = member(&cluster, 0).map("map").put("key", &1).wait().unwrap();
     let shared = member(&cluster, 0).within(ms(20));
     let wait = || shared.map::<u8>("map").changes_since(version).wait();
@@ -124,7 +124,7 @@ fn a_timeout_differs_from_an_outage() {
 
 #[test]
 fn a_lock_excludes_threads_members_and_remote_clients() {
-    let cluster = builder(json!({ "tick_ms": 20 })).start();
+    let cluster = builder(3, json!({ "tick_ms": 20 })).start();
     let (first, leased) = (member(&cluster, 0), remote(&cluster).lease(TIMEOUT));
     let (owner, last_token) = (AtomicU64::new(0), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -145,7 +145,7 @@ fn a_lock_excludes_threads_members_and_remote_clients() {
 
 #[test]
 fn an_owner_without_a_quorum_loses_its_lock_to_the_first_waiter() {
-    let cluster = builder(json!({})).relay(1).start();
+    let cluster = builder(3, json!({})).relay(1).start();
     let locks = [0, 1, 2].map(|node_index| member(&cluster, node_index).lock("lock"));
     let guard = locks[0].acquire().wait().unwrap();
     // This client has its session afterwards, so the next calls send their claims at once.
@@ -180,7 +180,7 @@ fn a_release_is_repeated_until_it_is_committed() {
 
 #[test]
 fn a_job_returns_to_its_place_unless_it_is_done() {
-    let cluster = builder(json!({ "tick_ms": 20 })).start();
+    let cluster = builder(3, json!({ "tick_ms": 20 })).start();
     let queues = [member(&cluster, 0), member(&cluster, 1), remote(&cluster).lease(TIMEOUT)];
     let queues = queues.map(|shared| shared.queue::<u8>("jobs"));
     (1..=3).for_each(|job| queues[2].push(&job).wait().unwrap());
@@ -213,7 +213,7 @@ impl Replicated for Sum {
 fn a_rolling_upgrade_adds_the_structures_to_an_own_state() {
     let own = |config: Config| config.state_machine(|_| Sum::default());
     let mut cluster =
-        builder(json!({ "snapshot_every": 5, "tick_ms": 20 })).configure(own).durable().start();
+        builder(3, json!({ "snapshot_every": 5, "tick_ms": 20 })).configure(own).durable().start();
     let add_ten = |cluster: &Cluster| (0..10).for_each(|_| drop(ask(cluster.node(0), 1)));
     for node_index in 0..3 {
         add_ten(&cluster);
@@ -289,7 +289,7 @@ fn an_idle_watch_is_not_checked_for_writes_to_other_keys() {
 
 #[test]
 fn a_watch_is_answered_after_a_snapshot_was_restored() {
-    let cluster = builder(json!({ "snapshot_every": 5 })).relay(1).start();
+    let cluster = builder(3, json!({ "snapshot_every": 5 })).relay(1).start();
     cluster.wait_leader();
     cluster.relay().cut_off(&[2]);
     let watch = cluster.node(2).client_request(watch_of("key")).unwrap();
