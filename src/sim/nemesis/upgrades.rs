@@ -9,9 +9,8 @@ use super::{HEALS, Nemesis};
 /// The newest version that is ever installed. It limits the number of rolling upgrades, which take
 /// long.
 const MAX_VERSION: u32 = 4;
-/// Maximum time in which the version of a healthy cluster rises. A leader waits for up to 15 s, and
-/// the wait starts again if it hands over to a voter with a higher priority.
-const MAX_RISE_US: u64 = 40 * SECOND;
+/// Maximum time in which a leader of a healthy cluster raises the version.
+const MAX_RISE_US: u64 = 20 * SECOND;
 
 /// Installs version 1 or 2 on each node before the first start, if there are upgrades.
 pub(super) fn install_first_versions(world: &mut SimWorld) {
@@ -88,7 +87,11 @@ impl Nemesis {
 pub(super) fn await_newest_version(world: &mut SimWorld) -> StepResult {
     let newest = world.versions.newest;
     let has_risen = |world: &SimWorld| world.versions.agreed() == newest;
-    let has_risen = world.run_until_true(world.now + MAX_RISE_US, has_risen)?;
+    // The wait starts again if the leader hands over to a voter with a higher priority.
+    let leaders = world.history.leaders();
+    let has_risen = world.run_until_true(world.now + MAX_RISE_US, has_risen)?
+        || world.history.leaders() > leaders
+            && world.run_until_true(world.now + MAX_RISE_US, has_risen)?;
     let what = || format!("the version does not rise to {newest}:\n{}", world.describe());
     world.verify(None, ensure(&HEALS, has_risen, what))
 }
