@@ -30,6 +30,9 @@ pub enum Health {
     Starting {
         /// Names of the nodes that this node waits for ([`Status::waiting_for`]).
         waiting_for: Vec<String>,
+        /// Whether these nodes have a cluster without this node, as after a restore. The node waits
+        /// for `kontiki add` or [`Request::add_member`](crate::Request::add_member) then.
+        needs_operator: bool,
     },
     /// The state of the node is more than two seconds old (or four heartbeat intervals, if that is
     /// longer), because the node does not have the whole log yet, or has not applied it. It cannot
@@ -175,7 +178,8 @@ impl Health {
             Role::Stopped => return Health::Stopped,
             Role::Removed => return Health::Removed,
             Role::Uninitialized => {
-                return Health::Starting { waiting_for: status.waiting_for.clone() };
+                let waiting_for = status.waiting_for.clone();
+                return Health::Starting { waiting_for, needs_operator: status.needs_operator };
             }
             _ => {}
         }
@@ -231,8 +235,15 @@ impl fmt::Display for Health {
         match self {
             Health::Ready => f.write_str("ready"),
             Health::Stopped => f.write_str("stopped"),
-            Health::Starting { waiting_for } if waiting_for.is_empty() => f.write_str("starting"),
-            Health::Starting { waiting_for } => {
+            Health::Starting { waiting_for, .. } if waiting_for.is_empty() => {
+                f.write_str("starting")
+            }
+            Health::Starting { waiting_for, needs_operator: true } => write!(
+                f,
+                "starting: waiting for `kontiki add`, because it is no member of the cluster of {}",
+                waiting_for.join(", ")
+            ),
+            Health::Starting { waiting_for, .. } => {
                 write!(f, "starting: waiting for {}", waiting_for.join(", "))
             }
             Health::CatchingUp { entries } => write!(f, "catching up: {entries} entries to apply"),

@@ -89,6 +89,7 @@ impl Status {
     pub(crate) fn to_remote_json(&self) -> Value {
         json!({
             "public": self,
+            "needs_operator": self.needs_operator,
             "unapplied_commits": self.unapplied_commits,
             "machine_busy_for_seconds": seconds(self.machine_busy_for),
             "skipped_until": self.skipped_until,
@@ -128,6 +129,8 @@ impl Status {
             program_version: public["program_version"].as_u64()?.try_into().ok()?,
             feature_level: public["feature_level"].as_u64().unwrap_or(0).try_into().ok()?,
             pending_requests: size(&public["pending_requests"])?,
+            // Nodes of release 0.1.0 do not send it.
+            needs_operator: json["needs_operator"] == true,
             unapplied_commits: json["unapplied_commits"].as_u64()?,
             machine_busy_for: duration(&json["machine_busy_for_seconds"]),
             skipped_until: json["skipped_until"].as_u64(),
@@ -195,8 +198,8 @@ impl Serialize for Health {
         let mut json = match self {
             Health::Ready => json!({"kind": "ready"}),
             Health::Stopped => json!({"kind": "stopped"}),
-            Health::Starting { waiting_for: names } => {
-                json!({"kind": "starting", "waiting_for": names})
+            Health::Starting { waiting_for: names, needs_operator } => {
+                json!({"kind": "starting", "waiting_for": names, "needs_operator": needs_operator})
             }
             Health::CatchingUp { entries } => json!({"kind": "catching_up", "entries": entries}),
             Health::NoQuorum { unreachable: names } => {

@@ -117,6 +117,8 @@ pub struct Status {
     pub feature_level: u32,
     /// Number of requests of this node that have not been answered yet.
     pub pending_requests: usize,
+    /// Whether the nodes in `waiting_for` have a cluster, to which an operator must add this node.
+    pub(crate) needs_operator: bool,
     /// Number of entries that are known to be committed, but not applied yet.
     pub(crate) unapplied_commits: u64,
     /// Time since the state machine last returned a result. `None` if it has no work.
@@ -174,7 +176,9 @@ impl fmt::Display for Status {
             Some(entry) => write!(f, ", entry {}: {}", entry.index, entry.content())?,
             None => f.write_str(", no entries")?,
         }
-        if !self.waiting_for.is_empty() {
+        if self.needs_operator {
+            f.write_str(", waiting for `kontiki add`")?;
+        } else if !self.waiting_for.is_empty() {
             write!(f, ", waiting for {}", self.waiting_for.join(", "))?;
         }
         Ok(())

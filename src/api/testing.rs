@@ -64,6 +64,7 @@ impl Status {
             different_states: 0,
             snapshot_failure: None,
             split_from: Vec::new(),
+            needs_operator: false,
             heartbeat: Duration::ZERO,
             cluster_name: None,
             program_version: 0,

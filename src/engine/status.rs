@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::api::status::{Liveness, MemberStatus, Role};
+use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::cluster::{Cluster, Failure, ObsoleteLog};
 use crate::types::ids::{ClusterId, Index, NodeId, Term, Time};
 use crate::types::membership::Membership;
@@ -125,9 +126,9 @@ impl<'a> EngineStatus<'a> {
         Some(members.versions)
     }
 
-    /// Returns the names of the nodes for which the bootstrap waits.
-    pub(crate) fn waiting_for(self, now: Time) -> Vec<String> {
-        self.cluster.bootstrap_wait(now).map_or_else(Vec::new, |wait| wait.names())
+    /// Returns what this node waits for, unless it belongs to a cluster.
+    pub(crate) fn bootstrap_wait(self, now: Time) -> Option<BootstrapWait> {
+        self.cluster.bootstrap_wait(now)
     }
 
     /// Returns the names of the nodes that should belong to this cluster, but belong to another

@@ -117,6 +117,7 @@ impl NodeAccess<'_> {
             snapshot_failure: published.snapshot_failure.clone(),
             split_from: published.split_from.clone(),
             waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
+            needs_operator: is_running && published.needs_operator,
             voted_for: published.voted_for.clone(),
             commit_index: published.commit_index,
             commit_stalled_for: published.commit_stalled_at.filter(|_| is_running).map(time_since),

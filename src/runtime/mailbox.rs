@@ -215,6 +215,7 @@ pub(crate) struct PublishedStatus {
     /// Expected interval between the heartbeats of the leader.
     pub(crate) heartbeat: Duration,
     pub(crate) waiting_for: Vec<String>,
+    pub(crate) needs_operator: bool,
     pub(crate) split_from: Vec<String>,
     pub(crate) faults: StateFaults,
     pub(crate) different_states: usize,
@@ -303,6 +304,7 @@ impl PublishedStatus {
             quorum_at: None,
             heartbeat: Duration::ZERO,
             waiting_for: Vec::new(),
+            needs_operator: false,
             split_from: Vec::new(),
             faults: StateFaults::default(),
             different_states: 0,

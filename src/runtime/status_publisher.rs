@@ -125,7 +125,9 @@ impl<'a> StatusPublisher<'a> {
         if published.voted_for.as_deref() != voted_for {
             published.voted_for = voted_for.map(str::to_string);
         }
-        published.waiting_for = status.waiting_for(now);
+        let wait = status.bootstrap_wait(now);
+        published.needs_operator = wait.as_ref().is_some_and(|wait| wait.needs_operator());
+        published.waiting_for = wait.map_or_else(Vec::new, |wait| wait.names());
         published.split_from = status.split_from(now);
         publish_contacts(status, &mut published, now, moment);
         drop(published);

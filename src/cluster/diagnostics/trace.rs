@@ -97,6 +97,11 @@ pub enum BootstrapWait {
 }
 
 impl BootstrapWait {
+    /// Returns whether the node waits for a request that adds it.
+    pub fn needs_operator(&self) -> bool {
+        matches!(self, BootstrapWait::ForOperator(_))
+    }
+
     /// Returns the names of the nodes that this node waits for.
     pub fn names(self) -> Vec<String> {
         match self {
