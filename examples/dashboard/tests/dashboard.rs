@@ -419,8 +419,17 @@ fn an_attached_page_shows_a_running_cluster_and_cannot_change_it() {
     browser.until("three ready nodes", "document.querySelectorAll('section.ready').length == 3");
     assert_eq!(browser.run("document.querySelector('h2').textContent"), "<b>a");
     assert_eq!(browser.run("document.documentElement.scrollWidth <= innerWidth"), true);
-    nodes[2].stop();
-    browser.until("the stopped node", "document.body.innerText.includes('c does not answer')");
+    let follower =
+        |node: &kontiki::RaftNode| node.check_committed_entry().role != kontiki::Role::Leader;
+    let stopped = nodes.iter().rposition(follower).expect("a follower");
+    let card = format!("document.querySelectorAll('section')[{stopped}].innerText");
+    browser.until("a round trip", &format!("{card}.includes('round trip')"));
+    nodes[stopped].stop();
+    browser.until(
+        "the stopped node",
+        &format!("{card}.includes('{} does not answer')", names[stopped]),
+    );
+    assert_eq!(browser.run(&format!("{card}.includes('round trip')")), false);
     browser.until("no spare voter", "document.body.innerText.includes('survives: 0')");
     assert_eq!(browser.problems(), [""; 0]);
     let origin = format!("Origin: {}\r\n", dashboard.url);
