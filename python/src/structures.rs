@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kontiki::shared::{self, Changes, Job, LockGuard, Map, Operation, SharedClient, Versioned};
+use kontiki::shared::{Changes, Job, LockGuard, Map, Operation, SharedClient, Versioned};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
@@ -188,7 +188,12 @@ impl Claim {
 
     /// Releases the lock, or reports the job as done.
     fn finish(&self) -> Result<Call, Failure> {
-        match self.held.lock().take().ok_or(shared::Error::Lost)? {
+        let has_ended = || {
+            let text = "this process has already released the lock or ended the job, with an \
+                        earlier call or at the end of its with block";
+            Failure::new("lost", text)
+        };
+        match self.held.lock().take().ok_or_else(has_ended)? {
             (Held::Lock(guard), client) => Ok(call(&client, guard.release(), text)),
             (Held::Job(job), client) => Ok(call(&client, job.done(), text)),
         }

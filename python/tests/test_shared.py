@@ -63,7 +63,7 @@ def test_a_wait_that_times_out_does_not_keep_its_place(start):
         with pytest.raises(TimeoutError):
             waiting.wait(timeout=0.2)
     eventually(lambda: lock.owner().wait() is None)
-    with pytest.raises(Lost):
+    with pytest.raises(Lost, match="^this process has already released"):
         guard.release()
 
 
