@@ -227,6 +227,7 @@ pub use types::membership::address::NodeAddress;
 /// | question | chapter |
 /// |---|---|
 /// | How do I start a cluster? What is the bootstrap? | [`getting_started`](guide::getting_started) |
+/// | How do I run a cluster without a program of my own? | [`serve`](guide::serve) |
 /// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`](guide::requests) |
 /// | How do I use a cluster from a process that is not a member? | [`remote_clients`](guide::remote_clients) |
 /// | How do I use locks, maps and queues? | [`shared`](guide::shared) |
@@ -256,6 +257,10 @@ pub mod guide {
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/getting_started.md")]
     pub mod getting_started {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/serve.md")]
+    pub mod serve {}
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/requests.md")]

@@ -11,9 +11,11 @@ mod commands_86f6c7bd;
 mod files;
 mod linearizability;
 mod procedures;
+mod serve;
 mod setup;
 mod shared;
 mod signals;
+mod structures;
 
 use std::ffi::OsStr;
 use std::path::Path;

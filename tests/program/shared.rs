@@ -33,7 +33,7 @@ impl Running {
         until_some("the end of the program", || self.0.try_wait().expect("a child")).code()
     }
 
-    fn terminate(&self) {
+    pub fn terminate(&self) {
         kill_process(Pid::from_child(&self.0), Signal::TERM).expect("a running program");
     }
 }
@@ -82,7 +82,7 @@ impl Site {
     }
 
     /// Starts `watch`, which prints to this file.
-    fn spawn_watch(&self, arguments: &str, file: &str) -> Running {
+    pub fn spawn_watch(&self, arguments: &str, file: &str) -> Running {
         let file = File::create(self.folder.path().join(file)).expect("a new file");
         let mut command = self.command(&format!("watch {arguments}"));
         Running(command.stdout(file).spawn().expect("the program starts"))

@@ -1,12 +1,40 @@
-//! Reads the JSON of a value, a command or a query, and refuses it if parsing would change it.
+//! Reads what the user enters: times, confirmations and JSON. JSON is refused if parsing would change
+//! it.
 
 use std::collections::HashSet;
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read};
+use std::time::Duration;
 
 use serde_json::{Number, Value};
 
+use crate::output::{Outcome, warn};
+
 /// Maximum length of a value on standard input, in bytes. No config allows half as much.
 const MAX_INPUT_BYTES: u64 = 64 << 20;
+
+pub fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok();
+    let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    duration.ok_or("write a number of seconds, such as 2.5")
+}
+
+/// Asks whether to continue despite a risk. Fails without a terminal.
+pub fn confirm(risk: &str) -> Outcome {
+    if !io::stdin().is_terminal() {
+        return Err(format!("{risk}; pass --yes to continue").into());
+    }
+    warn(format!("{risk}. Continue? [y/N]"));
+    let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err("nothing has changed".to_string().into()),
+    }
+}
+
+/// Parses a value that a client has stored. If this would change it, returns its JSON as a text.
+pub fn parse_stored(json: &str) -> Value {
+    parse_exactly(json).unwrap_or_else(|_| json.into())
+}
 
 /// Parses an argument, or standard input for `-`.
 pub fn parse(argument: &str) -> Result<Value, String> {

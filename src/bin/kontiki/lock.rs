@@ -1,19 +1,21 @@
 //! Runs a command while this process holds a lock of `kontiki::shared`.
 
 use std::ffi::OsString;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
+use clap::Args;
 use kontiki::monotonic_time;
-use kontiki::shared::{Error, LockGuard, Operation, SharedClient};
+use kontiki::shared::{Error, LockGuard, SharedClient};
 
-use crate::maps::check_state_machine;
+use crate::input::parse_seconds;
 use crate::output::{self, Failure, Outcome};
 use crate::process::{self, Caller, FAILED, Job, LOST, POLL_INTERVAL, TIMED_OUT};
 use crate::requests::{SHORT_REQUEST_TIME, Session};
+use crate::structures::check_state_machine;
 use crate::target::Target;
 
 pub const EXIT_CODES: &str = "\
@@ -26,34 +28,54 @@ command and its descendants get SIGTERM, and SIGKILL after an eighth of the leas
 
 Exit codes, besides that of the command (128 + N after the signal N):
   123  the lock was lost, and the command was ended
-  124  the lock was still taken after --timeout
+  124  the lock was taken with --try, or still taken after --timeout
   125  another failure, such as an outage: the command has not run
   126  the command cannot be started
   127  the command was not found";
 
 /// An eighth of it must be enough to end the command, at intervals of `POLL_INTERVAL`.
-pub const MIN_LEASE: Duration = Duration::from_millis(500);
+const MIN_LEASE: Duration = Duration::from_millis(500);
 const UNCONFIRMED_RELEASE: &str =
     "the cluster has not confirmed the release, so the lock may stay taken until its lease ends";
 
-/// The arguments of `kontiki lock`.
+#[derive(Args)]
 pub struct Options {
-    pub name: String,
-    pub lease: Option<Duration>,
-    pub has_delay: bool,
-    /// Limits the wait for the lock, but not its renewals and its release.
-    pub timeout: Option<Duration>,
-    pub command: Vec<OsString>,
+    name: String,
+    /// Give up at once if the lock is taken. Only a terminal gets a message then, because cron would
+    /// mail it
+    #[arg(long = "try")]
+    gives_up: bool,
+    /// Keep the lock for at least this time, also if the command ends earlier or fails. A signal ends
+    /// the wait
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+    at_least: Option<Duration>,
+    /// The cluster takes the lock back after this time without contact, at least 0.5. A failover
+    /// must fit into half of it [default: six maximum election timeouts, but at least 5]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_lease)]
+    lease: Option<Duration>,
+    /// Start at once after the failure of a member that held the lock. It may still be working,
+    /// so each write must check the fencing token
+    #[arg(long)]
+    no_delay: bool,
+    /// The program and its arguments. No shell interprets them
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
 }
 
-pub fn run(target: &Target, options: &Options) -> Outcome {
+fn parse_lease(text: &str) -> Result<Duration, String> {
+    let lease = Some(parse_seconds(text)?).filter(|lease| *lease >= MIN_LEASE);
+    lease.ok_or_else(|| format!("the minimum is {} seconds", MIN_LEASE.as_secs_f64()))
+}
+
+/// The timeout limits the wait for the lock, but not its renewals and its release.
+pub fn run(target: &Target, options: &Options, timeout: Option<Duration>) -> Outcome {
     // Only the holder reads the config, because it can come from a pipe.
     process::run_in_holder(&options.command, |caller| {
         let session = Session::open(target, None).map_err(|it| it.or_code(FAILED))?;
         let shared = SharedClient::remote(&session.remote);
         let shared = options.lease.map_or(shared.clone(), |lease| shared.lease(lease));
-        let shared = if options.has_delay { shared } else { shared.without_lock_delay() };
-        hold(&session, &shared, options, caller)
+        let shared = if options.no_delay { shared.without_lock_delay() } else { shared };
+        hold(&session, &shared, options, timeout, caller)
     })
 }
 
@@ -61,19 +83,28 @@ fn hold(
     session: &Session,
     shared: &SharedClient,
     options: &Options,
+    timeout: Option<Duration>,
     mut caller: Caller,
 ) -> Outcome {
-    let Options { name, timeout, command, .. } = options;
+    let Options { name, command, .. } = options;
     let guard =
-        acquire(session, shared, name, *timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
+        acquire(session, shared, options, timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
+    let keeps_until = monotonic_time().saturating_add(options.at_least.unwrap_or_default());
     let lease = shared.lease_time().unwrap_or_default();
     let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
     let Some(ended) = supervise(&guard, lease, &mut caller, command).transpose() else {
         abandon(session, guard, SHORT_REQUEST_TIME);
         return Err(lost("the command was ended"));
     };
+    let is_kept = ended.is_ok() && guard.is_held() && monotonic_time() < keeps_until;
+    while is_kept && guard.is_held() && monotonic_time() < keeps_until && !caller.is_interrupted() {
+        thread::sleep(POLL_INTERVAL);
+    }
     match release(guard, &mut caller) {
         Some(Ok(())) => {}
+        Some(Err(Error::Lost)) if is_kept => output::warn(format!(
+            "the lock {name:?} was lost after the command, before the end of --at-least"
+        )),
         Some(Err(Error::Lost)) => return Err(lost("the command may have run without it")),
         Some(Err(_)) | None => output::warn(UNCONFIRMED_RELEASE),
     }
@@ -96,7 +127,7 @@ fn release(guard: LockGuard, caller: &mut Caller) -> Option<Result<(), Error>> {
     }
 }
 
-fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
+fn poll<F: Future + Unpin>(operation: &mut F) -> Poll<F::Output> {
     Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
 }
 
@@ -113,7 +144,7 @@ fn abandon<T>(session: &Session, claim: T, limit: Duration) {
 fn acquire(
     session: &Session,
     shared: &SharedClient,
-    name: &str,
+    Options { name, gives_up, .. }: &Options,
     timeout: Option<Duration>,
     caller: &mut Caller,
 ) -> Result<LockGuard, Failure> {
@@ -124,7 +155,10 @@ fn acquire(
     let time_left = || {
         timeout.map(|timeout| timeout.saturating_sub(monotonic_time().saturating_sub(started_at)))
     };
-    let mut acquiring = within(time_left()).lock(name).acquire();
+    let lock = within(time_left()).lock(name);
+    let mut acquiring = Box::pin(async move {
+        if *gives_up { lock.try_acquire().await } else { lock.acquire().await.map(Some) }
+    });
     // After the timeout, the client confirms that the lock is taken, and leaves the queue. In an
     // outage, each of these requests would take the whole timeout again. Short reads detect this.
     let probe_time = SHORT_REQUEST_TIME.max(session.remote.config().max_election_time());
@@ -146,9 +180,15 @@ fn acquire(
         }
         match poll(&mut acquiring) {
             Poll::Pending => thread::sleep(POLL_INTERVAL),
-            Poll::Ready(Ok(guard)) => return Ok(guard),
+            Poll::Ready(Ok(Some(guard))) => return Ok(guard),
+            Poll::Ready(Ok(None)) => {
+                let text = format!("the lock {name:?} is taken");
+                break Failure::Exit(TIMED_OUT, io::stderr().is_terminal().then_some(text));
+            }
             Poll::Ready(Err(Error::TimedOut)) => {
-                let text = format!("timed out: the lock {name:?} has another owner");
+                let text = format!(
+                    "timed out: the lock {name:?} has another owner, or waits for a former one"
+                );
                 break Failure::Exit(TIMED_OUT, Some(text));
             }
             Poll::Ready(Err(error)) => break cannot_take(name, &error),

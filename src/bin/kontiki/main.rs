@@ -1,19 +1,23 @@
-//! The program `kontiki`, with which operators set up, watch, change and back up a cluster, and use
-//! its locks and maps. It uses only the public API of the library.
+//! The program `kontiki`, with which operators set up, run, watch, change and back up a cluster, and
+//! use its shared structures. It uses only the public API of the library.
 
 mod files;
+mod http;
 mod input;
 mod lock;
 mod maps;
 mod members;
 mod output;
+mod owners;
 mod process;
+mod queues;
 mod requests;
+mod serve;
 mod setup;
 mod status;
+mod structures;
 mod target;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -21,7 +25,8 @@ use std::time::Duration;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kontiki::{Config, Request};
 
-use crate::output::{Outcome, print};
+use crate::input::parse_seconds;
+use crate::output::{Format, Outcome, print};
 use crate::requests::Session;
 use crate::status::Condition;
 
@@ -39,7 +44,7 @@ const WATCH_LINES: &str = r#"Lines:
   {"key":"a","removed":true}         the key was removed, or has expired
   {"reset":true}                     forget all keys: the existing ones follow"#;
 
-/// Sets up, watches, changes and backs up a Kontiki cluster.
+/// Sets up, runs, watches, changes and backs up a Kontiki cluster.
 #[derive(Parser)]
 #[command(name = "kontiki", version, after_help = EXIT_CODES)]
 struct Arguments {
@@ -55,6 +60,18 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Write a config file and a secret, and print the next steps
+    Init {
+        /// The voters [default: three nodes on this host]
+        #[arg(value_name = "NAME=HOST:PORT")]
+        nodes: Vec<String>,
+        /// Where the nodes store their logs, relative to the config file
+        #[arg(long, default_value = "data")]
+        data_dir: String,
+    },
+    /// Run a node with the maps, counters, queues and locks, until SIGTERM or Ctrl-C
+    #[command(after_help = serve::HELP)]
+    Serve(serve::Options),
     /// Show all nodes. Exits with 4 unless all members are ready
     Status {
         /// Repeat this every second
@@ -109,22 +126,19 @@ enum Command {
     Lookup { id: String },
     /// Run a command while holding a lock, and end it if the lock is lost
     #[command(after_help = lock::EXIT_CODES)]
-    Lock {
-        name: String,
-        /// The cluster takes the lock back after this time without contact, at least 0.5. A failover
-        /// must fit into half of it [default: six maximum election timeouts, but at least 5]
-        #[arg(long, value_name = "SECONDS", value_parser = parse_lease)]
-        lease: Option<Duration>,
-        /// Start at once after the failure of a member that held the lock. It may still be working,
-        /// so each write must check the fencing token
-        #[arg(long)]
-        no_delay: bool,
-        /// The program and its arguments. No shell interprets them
-        #[arg(last = true, required = true)]
-        command: Vec<OsString>,
+    Lock(lock::Options),
+    /// Show the owner of a lock and its waiters. Exits with 4 if it has no owner
+    Owner {
+        lock: String,
+        #[command(flatten)]
+        format: Format,
     },
-    /// Print a key of a map, or all keys, as lines of JSON. Exits with 4 if the key is missing
-    Get { map: String, key: Option<String> },
+    /// Take a lock from its owner. Exits with 4 if it has none, or another one by then
+    Break(owners::Break),
+    /// List the maps, counters, queues and locks that are in use
+    List(Format),
+    /// Print a key of a map, or several, as lines of JSON. Exits with 4 if the key is missing
+    Get(maps::Keys),
     /// Set a key of a map, and print its version
     Put {
         map: String,
@@ -141,14 +155,42 @@ enum Command {
     },
     /// Remove a key from a map. Exits with 4 if the key is missing
     Delete { map: String, key: String },
-    /// Print a map or one of its keys, and then each change, as lines of JSON
+    /// Print a map or some of its keys, and then each change, as lines of JSON
     #[command(after_help = WATCH_LINES)]
     Watch {
-        map: String,
-        key: Option<String>,
+        #[command(flatten)]
+        keys: maps::Keys,
         /// Print only the changes after this version, if the cluster still knows them
         #[arg(long, value_name = "VERSION", default_value_t = 0)]
         since: u64,
+    },
+    /// Append a job to a queue
+    Push {
+        queue: String,
+        /// The job as JSON, or - to read it from standard input
+        #[arg(allow_negative_numbers = true)]
+        json: String,
+        /// Workers receive it only after this time
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+        after: Option<Duration>,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// List the jobs of a queue that were set aside after their last attempt
+    SetAside {
+        queue: String,
+        #[command(flatten)]
+        format: Format,
+    },
+    /// Return jobs that were set aside to their queue. Exits with 4 if one is missing
+    Retry(queues::Jobs),
+    /// Remove jobs that were set aside. Exits with 4 if one is missing
+    Discard {
+        #[command(flatten)]
+        jobs: queues::Jobs,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Compare the states of all members. Exits with 4 if they differ
     Compare,
@@ -184,34 +226,17 @@ enum Command {
     Keygen { file: PathBuf },
     /// Check the config file and its secret, without contact with the nodes
     Check,
-    /// Write a config file and a secret
-    Init {
-        /// The voters [default: three nodes on this host]
-        #[arg(value_name = "NAME=HOST:PORT")]
-        nodes: Vec<String>,
-        /// Where the nodes store their logs, relative to the config file
-        #[arg(long, default_value = "data")]
-        data_dir: String,
-    },
     /// Print the completions for a shell
     Completions { shell: clap_complete::Shell },
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
-    let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok();
-    let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    duration.ok_or("write a number of seconds, such as 2.5")
-}
-
-fn parse_lease(text: &str) -> Result<Duration, String> {
-    let lease = Some(parse_seconds(text)?).filter(|lease| *lease >= lock::MIN_LEASE);
-    lease.ok_or_else(|| format!("the minimum is {} seconds", lock::MIN_LEASE.as_secs_f64()))
-}
-
 fn main() -> ExitCode {
-    output::print_log_lines();
     let matches = Arguments::command().get_matches();
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    match arguments.command {
+        Command::Serve(_) => output::print_node_log(),
+        _ => output::print_log_lines(),
+    }
     match run(arguments, &matches) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
@@ -222,7 +247,9 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
     let file = || flags.file(matches);
     let session = || Session::open(&flags.target(matches)?, timeout);
     match command {
-        Command::Status { watch, json } => status::show(&session()?.remote, watch, json),
+        Command::Init { nodes, data_dir } => setup::init(&file()?, &nodes, &data_dir),
+        Command::Serve(options) => serve::run(&file()?, &options),
+        Command::Status { watch, json } => status::show(&session()?, watch, json),
         Command::Add { name, address, learner } => {
             members::add(&session()?, &name, address, learner)
         }
@@ -235,18 +262,25 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Commit { json, id } => session()?.commit(&json, id),
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
-        Command::Lock { name, lease, no_delay, command } => lock::run(
-            &flags.target(matches)?,
-            &lock::Options { name, lease, has_delay: !no_delay, timeout, command },
-        ),
-        Command::Get { map, key } => maps::get(&session()?, &map, key),
+        Command::Lock(options) => lock::run(&flags.target(matches)?, &options, timeout),
+        Command::Owner { lock, format } => owners::show(&session()?, &lock, format),
+        Command::Break(options) => owners::break_lock(&session()?, &options),
+        Command::List(format) => structures::list(&session()?, format),
+        Command::Get(keys) => maps::get(&session()?, &keys),
         Command::Put { map, key, json, ttl, if_version } => {
             // The timeout starts after standard input has ended.
             let value = input::parse(&json)?;
             maps::put(&session()?, &map, &key, &value, ttl, if_version)
         }
         Command::Delete { map, key } => maps::delete(&session()?, &map, &key),
-        Command::Watch { map, key, since } => maps::watch(&session()?, &map, key.as_deref(), since),
+        Command::Watch { keys, since } => maps::watch(&session()?, &keys, since),
+        Command::Push { queue, json, after, format } => {
+            let job = input::parse(&json)?;
+            queues::push(&session()?, &queue, &job, after, format)
+        }
+        Command::SetAside { queue, format } => queues::list_set_aside(&session()?, &queue, format),
+        Command::Retry(jobs) => queues::retry(&session()?, &jobs),
+        Command::Discard { jobs, yes } => queues::discard(&session()?, &jobs, yes),
         Command::Compare => session()?.compare(),
         Command::Backup { to } => files::backup(&session()?.remote, &to),
         Command::Restore { backup, name, without_state } => {
@@ -257,7 +291,6 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Migrate { directory } => print(kontiki::migrate(directory)?),
         Command::Keygen { file: path } => setup::keygen(&path),
         Command::Check => setup::check(&file()?),
-        Command::Init { nodes, data_dir } => setup::init(&file()?, &nodes, &data_dir),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "kontiki", &mut script);

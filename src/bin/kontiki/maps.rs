@@ -5,38 +5,40 @@ use std::io::ErrorKind;
 use std::thread;
 use std::time::Duration;
 
+use clap::Args;
 use kontiki::RequestError;
-use kontiki::shared::{Changes, Error, Map, SharedClient, Versioned};
+use kontiki::shared::{Changes, Error, Operation, SharedClient, Versioned};
 use serde_json::{Value, json};
 
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
+use crate::structures::{check_state_machine, open};
 
 /// Pause of `watch` after a request has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Fails unless the cluster has the shared structures. It only reads, because another state machine
-/// might apply a command that it does not know.
-pub fn check_state_machine(shared: &SharedClient) -> Outcome {
-    match shared.lock("kontiki").owner().wait() {
-        Ok(_) => Ok(()),
-        Err(
-            error @ (Error::Value(_)
-            | Error::Request(RequestError::Invalid { .. } | RequestError::NoReply { .. })),
-        ) => Err(format!(
-            "the cluster has no maps and locks: its nodes need the state machine \
-             kontiki::shared::Shared ({error})"
-        )
-        .into()),
-        Err(error) => Err(error.to_string().into()),
-    }
+/// Selects keys of a map.
+#[derive(Args)]
+pub struct Keys {
+    map: String,
+    /// [default: all keys]
+    key: Option<String>,
+    /// Only the keys that start with this text
+    #[arg(long, conflicts_with = "key", allow_hyphen_values = true)]
+    prefix: Option<String>,
+    /// Has no effect: the output is always JSON
+    #[arg(long)]
+    json: bool,
 }
 
-/// Returns a map whose requests get the time that the check has left.
-fn open(session: &Session, name: &str) -> Result<Map<Value>, Failure> {
-    let shared = SharedClient::remote(&session.remote);
-    check_state_machine(&shared)?;
-    Ok(session.time_left().map_or(shared.clone(), |time| shared.within(time)).map(name))
+impl Keys {
+    fn changes_since(&self, shared: &SharedClient, version: u64) -> Operation<Changes<Value>> {
+        let map = shared.map(&self.map);
+        match &self.key {
+            Some(key) => map.key_changes_since(key, version),
+            None => map.prefix(self.prefix.as_deref().unwrap_or("")).changes_since(version),
+        }
+    }
 }
 
 fn item_line(key: &str, item: &Versioned<Value>) -> Value {
@@ -47,13 +49,13 @@ fn missing(key: &str) -> Failure {
     Failure::ProblemFound(format!("the key {key:?} does not exist"))
 }
 
-pub fn get(session: &Session, map: &str, key: Option<String>) -> Outcome {
-    let map = open(session, map)?;
-    let items = match key {
-        None => map.changes_since(0).wait()?.changed,
+pub fn get(session: &Session, keys: &Keys) -> Outcome {
+    let shared = open(session)?;
+    let items = match &keys.key {
+        None => keys.changes_since(&shared, 0).wait()?.changed,
         Some(key) => {
-            let item = map.get(&key).wait()?.ok_or_else(|| missing(&key))?;
-            BTreeMap::from([(key, item)])
+            let item = shared.map(&keys.map).get(key).wait()?.ok_or_else(|| missing(key))?;
+            BTreeMap::from([(key.clone(), item)])
         }
     };
     items.iter().try_for_each(|(key, item)| print(item_line(key, item)))
@@ -67,7 +69,7 @@ pub fn put(
     ttl: Option<Duration>,
     if_version: Option<u64>,
 ) -> Outcome {
-    let map = open(session, map)?;
+    let map = open(session)?.map(map);
     let map = ttl.map_or(map.clone(), |ttl| map.expiring(ttl));
     let Some(expected) = if_version else { return print(map.put(key, value).wait()?) };
     match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), value).wait()? {
@@ -80,23 +82,19 @@ pub fn put(
 }
 
 pub fn delete(session: &Session, map: &str, key: &str) -> Outcome {
-    if open(session, map)?.remove(key).wait()? { Ok(()) } else { Err(missing(key)) }
+    let has_existed = open(session)?.map::<Value>(map).remove(key).wait()?;
+    if has_existed { Ok(()) } else { Err(missing(key)) }
 }
 
 /// Prints changes until standard output is closed. It continues after an outage.
-pub fn watch(session: &Session, map: &str, key: Option<&str>, mut version: u64) -> Outcome {
+pub fn watch(session: &Session, keys: &Keys, mut version: u64) -> Outcome {
     let shared = SharedClient::remote(&session.remote);
     check_state_machine(&shared)?;
-    let map = shared.map(map);
     #[cfg(unix)]
     thread::spawn(exit_when_output_is_closed);
     let mut is_in_outage = false;
     loop {
-        let changes = match key {
-            Some(key) => map.key_changes_since(key, version),
-            None => map.changes_since(version),
-        };
-        match changes.wait() {
+        match keys.changes_since(&shared, version).wait() {
             Ok(changes) => {
                 (version, is_in_outage) = (changes.version, false);
                 match output::try_write(change_lines(&changes).as_bytes()) {

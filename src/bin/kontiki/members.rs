@@ -1,10 +1,9 @@
 //! Changes the members and the leader.
 
-use std::io::{self, IsTerminal};
-
 use kontiki::{MemberStatus, NodeAddress, Request, RequestError};
 
-use crate::output::{Failure, Outcome, print, warn};
+use crate::input::confirm;
+use crate::output::{Failure, Outcome, print};
 use crate::requests::Session;
 use crate::status::newest;
 
@@ -12,12 +11,14 @@ pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: b
     let address = address.map(NodeAddress::from).or_else(|| session.address(name));
     let address = address
         .ok_or_else(|| format!("{name} is not in a config file; also pass its HOST:PORT"))?;
+    let is_in_file = session.address(name).as_ref() == Some(&address);
     let (request, role) = match is_learner {
         true => (Request::add_learner(name, address), "learner"),
         false => (Request::add_member(name, address), "voter"),
     };
     change(session, request)?;
-    print(format!("{name} is a {role}. Add it to the config file of each node"))
+    let advice = if is_in_file { "" } else { ". Add it to the config file of each node" };
+    print(format!("{name} is a {role}{advice}"))
 }
 
 pub fn remove(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
@@ -34,7 +35,7 @@ pub fn remove(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
     }
     change(session, Request::remove_member(name))?;
     print(format!(
-        "{name} is removed. Stop it, delete its directory, and remove it from the config files"
+        "{name} is removed. Stop it, and delete its directory and any lines in the config files"
     ))
 }
 
@@ -58,16 +59,4 @@ fn spare_voters<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> isize {
     let voters = Vec::from_iter(members.filter(|member| member.is_voter()));
     let up = voters.iter().filter(|voter| voter.is_up()).count();
     up as isize - (voters.len() / 2 + 1) as isize
-}
-
-fn confirm(risk: &str) -> Outcome {
-    if !io::stdin().is_terminal() {
-        return Err(format!("{risk}; pass --yes to continue").into());
-    }
-    warn(format!("{risk}. Continue? [y/N]"));
-    let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err("nothing has changed".to_string().into()),
-    }
 }

@@ -3,8 +3,15 @@
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
+use clap::Args;
 use kontiki::{Error, RequestError, shared};
+use log::{Level, LevelFilter};
+use serde_json::Value;
+
+/// The width of the output in characters, unless it goes to a terminal.
+const DEFAULT_WIDTH: usize = 80;
 
 pub type Outcome = Result<(), Failure>;
 
@@ -75,6 +82,21 @@ impl From<shared::Error> for Failure {
     }
 }
 
+/// The flag that selects JSON.
+#[derive(Args, Clone, Copy)]
+pub struct Format {
+    /// Print lines of JSON
+    #[arg(id = "is_json", long = "json")]
+    pub is_json: bool,
+}
+
+impl Format {
+    /// Prints one line in this format.
+    pub fn print(self, text: impl Display, json: Value) -> Outcome {
+        if self.is_json { print(json) } else { print(text) }
+    }
+}
+
 /// Escapes control characters, and those that change the direction of the text. JSON stays valid.
 pub fn clean(text: impl Display) -> String {
     let escape = |character: char| match character {
@@ -101,7 +123,27 @@ pub fn warn(line: impl Display) {
 pub fn print_log_lines() {
     let mut logger = env_logger::Builder::new();
     logger.format(|out, record| writeln!(out, "kontiki: {}", clean(record.args())));
-    logger.filter_level(log::LevelFilter::Warn).parse_default_env().init();
+    logger.filter_level(LevelFilter::Warn).parse_default_env().init();
+}
+
+/// Like `print_log_lines`, for a node: also its elections and members, and each line with its time.
+pub fn print_node_log() {
+    let mut logger = env_logger::Builder::new();
+    logger.format(|out, record| out.write_all(log_line(record.level(), record.args()).as_bytes()));
+    logger.filter_level(LevelFilter::Info).parse_default_env().init();
+}
+
+/// Adds a line of the program to the log of `print_node_log`.
+pub fn log(text: impl Display) {
+    if Level::Info <= log::max_level() {
+        let _ = io::stderr().write_all(log_line(Level::Info, text).as_bytes());
+    }
+}
+
+fn log_line(level: Level, text: impl Display) -> String {
+    // The formatter panics for times before 1970.
+    let now = SystemTime::now().max(SystemTime::UNIX_EPOCH);
+    format!("{} {level:5} {}\n", humantime::format_rfc3339_millis(now), clean(text))
 }
 
 /// Writes to standard output. A closed pipe is no failure: `kontiki inspect DIR | head`.
@@ -132,4 +174,35 @@ pub fn table(rows: &[Vec<String>]) -> String {
         Vec::from_iter(cells).join("  ").trim_end().to_string() + "\n"
     };
     rows.iter().map(line).collect()
+}
+
+/// Prints a table with this header.
+pub fn print_table<const N: usize>(
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> Outcome {
+    let rows = [header.map(String::from)].into_iter().chain(rows);
+    write(table(&Vec::from_iter(rows.map(Vec::from))).as_bytes())
+}
+
+/// Returns the number of characters that fit into a line of standard output.
+pub fn width() -> usize {
+    let size = console::Term::stdout().size_checked();
+    size.map_or(DEFAULT_WIDTH, |(_, columns)| columns.into())
+}
+
+/// Breaks a text at spaces, and indents all lines after the first. A longer word gets its own line.
+pub fn wrap(text: &str, width: usize) -> String {
+    let (mut wrapped, mut length) = (String::new(), 0);
+    for word in clean(text).split(' ') {
+        let size = word.chars().count();
+        let separator;
+        (separator, length) = match length {
+            0 => ("", size),
+            _ if length + 1 + size > width => ("\n  ", 2 + size),
+            _ => (" ", length + 1 + size),
+        };
+        wrapped.extend([separator, word]);
+    }
+    wrapped + "\n"
 }

@@ -8,16 +8,22 @@ use data_encoding::HEXLOWER;
 use kontiki::{Config, NodeAddress, Remote};
 use serde_json::{Map, json};
 
-use crate::output::{self, Outcome, print, table};
+use crate::output::{Outcome, print, print_table};
+use crate::serve;
+use crate::target::DEFAULT_CONFIG;
 
 const LOCAL_NODES: [&str; 3] =
     ["node0=127.0.0.1:5565", "node1=127.0.0.1:5566", "node2=127.0.0.1:5567"];
 
 pub fn keygen(path: &Path) -> Outcome {
+    create_secret(path)?;
+    print(format!("wrote a new secret to {}. Copy it to each node", path.display()))
+}
+
+fn create_secret(path: &Path) -> Result<(), String> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).map_err(|error| format!("cannot generate a secret: {error}"))?;
-    create(path, &HEXLOWER.encode(&secret), 0o600)?;
-    print(format!("wrote a new secret to {}. Copy it to each node", path.display()))
+    create(path, &HEXLOWER.encode(&secret), 0o600)
 }
 
 /// Writes a new file with one text. On Unix, it has this mode from the start.
@@ -51,10 +57,51 @@ pub fn init(path: &Path, nodes: &[String], data_dir: &str) -> Outcome {
     let secret = path.with_extension("key");
     let secret_file = secret.file_name().and_then(|name| name.to_str());
     let keys = json!({"nodes": entries, "data_dir": data_dir, "secret_file": secret_file});
-    Config::try_from(&keys)?;
+    let config = Config::try_from(&keys)?;
     create(path, &format!("{keys:#}"), 0o644)?;
-    keygen(&secret).inspect_err(|_| drop(fs::remove_file(path)))?;
-    print(format!("wrote the config to {}. Copy it to each node", path.display()))
+    create_secret(&secret).inspect_err(|_| drop(fs::remove_file(path)))?;
+    print(format!("wrote the config to {}, and a secret to {}", path.display(), secret.display()))?;
+    next_steps(&config, path, &secret).into_iter().try_for_each(print)
+}
+
+/// Returns the lines that lead to a running cluster. Commands are indented.
+fn next_steps(config: &Config, path: &Path, secret: &Path) -> Vec<String> {
+    let program = |file: &Path| match file == Path::new(DEFAULT_CONFIG) {
+        true => "kontiki".to_string(),
+        false => format!("kontiki --config {}", quote_path(file)),
+    };
+    let check = format!("    {0} wait ready && {0} status", program(path));
+    if serve::is_on_this_host(config) {
+        let start = format!("    {} serve", program(path));
+        return vec!["Start the cluster:".into(), start, "In another terminal:".into(), check];
+    }
+    let mut lines = vec![
+        "Copy both files to each other HOST. The secret must keep its mode:".to_string(),
+        format!("    scp -p {} {} HOST:", quote_path(path), quote_path(secret)),
+        "Open the UDP ports, and start each node in the directory with these files:".to_string(),
+    ];
+    let copied = program(Path::new(path.file_name().unwrap_or_default()));
+    lines.extend(config.names().filter_map(|name| {
+        let separator = if name.starts_with('-') { "-- " } else { "" };
+        Some(format!(
+            "    {copied} serve {separator}{}   # at {}",
+            quote(name),
+            config.address(name)?
+        ))
+    }));
+    lines.extend(["When all of them run, check the cluster here:".to_string(), check]);
+    lines
+}
+
+fn quote(text: &str) -> String {
+    shlex::try_quote(text).map_or_else(|_| text.to_string(), String::from)
+}
+
+/// A path must not look like a flag, or like a host of `scp`.
+fn quote_path(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_ambiguous = path.is_relative() && (text.starts_with('-') || text.contains(':'));
+    quote(&format!("{}{text}", if is_ambiguous { "./" } else { "" }))
 }
 
 pub fn check(path: &Path) -> Outcome {
@@ -69,10 +116,8 @@ pub fn check(path: &Path) -> Outcome {
     let row = |name: &str| {
         let address = config.address(name).map(NodeAddress::to_string);
         let log = config.node_dir(name).map_or("in memory".into(), |it| it.display().to_string());
-        vec![name.to_string(), address.unwrap_or_default(), log]
+        [name.to_string(), address.unwrap_or_default(), log]
     };
-    let header = Vec::from(["NODE", "ADDRESS", "LOG"].map(String::from));
-    let rows = Vec::from_iter([header].into_iter().chain(config.names().map(row)));
-    output::write(table(&rows).as_bytes())?;
+    print_table(["NODE", "ADDRESS", "LOG"], config.names().map(row))?;
     print(format!("{} is valid", path.display()))
 }

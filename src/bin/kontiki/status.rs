@@ -9,12 +9,17 @@ use clap::ValueEnum;
 use kontiki::{Remote, RequestError, Role, Status};
 use serde_json::{Value, json};
 
-use crate::output::{self, Failure, Outcome, clean, print, table, warn};
+use crate::output::{self, Failure, Outcome, clean, print, table, warn, wrap};
+use crate::requests::Session;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+const COLUMNS: [&str; 8] =
+    ["NODE", "ADDRESS", "MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "HEALTH"];
+/// The least important one comes first.
+const OPTIONAL_COLUMNS: [&str; 4] = ["APPLIED", "TERM", "MEMBER", "COMMIT"];
 
 pub type Statuses = BTreeMap<String, Result<Status, RequestError>>;
 
@@ -60,10 +65,13 @@ fn member_names(statuses: &Statuses) -> Vec<&str> {
     }
 }
 
-pub fn show(remote: &Remote, is_watching: bool, is_json: bool) -> Outcome {
+pub fn show(session: &Session, is_watching: bool, is_json: bool) -> Outcome {
     loop {
-        let statuses = remote.statuses();
-        let text = if is_json { clean(to_json(&statuses)) + "\n" } else { to_table(&statuses) };
+        let statuses = session.remote.statuses();
+        let text = match is_json {
+            true => clean(to_json(&statuses)) + "\n",
+            false => to_text(session, &statuses, output::width()),
+        };
         if !is_watching {
             output::write(text.as_bytes())?;
             newest(&statuses)?;
@@ -85,46 +93,78 @@ fn to_json(statuses: &Statuses) -> Value {
     Value::Object(statuses.iter().map(entry).collect())
 }
 
-fn to_table(statuses: &Statuses) -> String {
+/// Returns a table of the nodes, their problems and tags, and a summary.
+fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
     let newest = newest(statuses).ok();
-    let header = ["NODE", "ADDRESS", "MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "HEALTH"];
-    let mut rows = vec![Vec::from(header.map(String::from))];
-    let has_tags = newest.is_some_and(|it| it.members.iter().any(|it| !it.tags.is_empty()));
-    rows[0].extend(has_tags.then(|| "TAGS".to_string()));
+    let members = newest.map_or(&[][..], |status| &status.members);
+    let (mut rows, mut notes) = (vec![Vec::from(COLUMNS.map(String::from))], Vec::new());
     for (name, status) in statuses {
-        let member = newest.and_then(|status| status.members.iter().find(|it| it.name == *name));
+        let member = members.iter().find(|it| it.name == *name);
         let kind = match member {
             Some(member) if member.is_voter() => "voter",
             Some(_) => "learner",
-            None if newest.is_some() => "no",
-            None => "-",
+            None if members.is_empty() => "-",
+            None => "no",
         };
-        let address = member.map_or("-".to_string(), |member| member.address.to_string());
+        let address = member.map(|it| it.address.clone()).or_else(|| session.address(name));
+        let address = address.map_or("-".to_string(), |address| address.to_string());
         let mut row = vec![name.clone(), address, kind.to_string()];
         match status {
             Ok(status) => {
-                let numbers = [status.term, status.commit_index, status.applied_index];
+                let (health, numbers) =
+                    (status.health(), [status.term, status.commit_index, status.applied_index]);
                 row.push(status.role.to_string());
                 row.extend(numbers.map(|number| number.to_string()));
-                row.push(status.health().to_string());
+                row.push(json!(health)["kind"].as_str().unwrap_or_default().replace('_', " "));
+                notes.extend((!health.is_ready()).then(|| format!("{name}: {health}")));
             }
-            Err(error) => row.extend(["-"; 4].map(String::from).into_iter().chain([reason(error)])),
+            Err(error) => {
+                row.extend(["-", "-", "-", "-", "no answer"].map(String::from));
+                let reason = reason(error);
+                let prefix =
+                    if reason.starts_with(name) { String::new() } else { format!("{name}: ") };
+                notes.push(prefix + &reason);
+            }
         }
-        let tags =
-            member.iter().flat_map(|it| &it.tags).map(|(name, value)| format!("{name}={value}"));
-        row.push(Vec::from_iter(tags).join(" "));
+        if let Some(member) = member.filter(|it| !it.tags.is_empty()) {
+            let tags = member.tags.iter().map(|(name, value)| format!("{name}={value}"));
+            notes.push(format!("{name} has the tags {}", Vec::from_iter(tags).join(" ")));
+        }
         rows.push(row);
     }
+    notes.push(summary(statuses));
+    fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
+}
+
+/// Omits optional columns while the table is wider than this.
+fn fit_table(mut rows: Vec<Vec<String>>, width: usize) -> String {
+    for optional in OPTIONAL_COLUMNS {
+        if table(&rows).lines().any(|line| line.chars().count() > width) {
+            let column = rows[0].iter().position(|it| it == optional).expect("a column");
+            rows.iter_mut().for_each(|row| drop(row.remove(column)));
+        }
+    }
+    table(&rows)
+}
+
+fn summary(statuses: &Statuses) -> String {
     let leader =
         statuses.values().flatten().filter(|it| it.role == Role::Leader).max_by_key(|it| it.term);
-    let summary = match leader.map(|leader| (&leader.node, leader.failure_tolerance())) {
+    match leader.map(|leader| (&leader.node, leader.failure_tolerance())) {
         Some((name, Some(1))) => format!("{name} leads. The cluster survives 1 more failure"),
         Some((name, count)) => {
             format!("{name} leads. The cluster survives {} more failures", count.unwrap_or(0))
         }
         None => "No node that answers is the leader".to_string(),
-    };
-    format!("{}\n{}\n", table(&rows), clean(summary))
+    }
+}
+
+/// Returns whether another member may stop. A learner only has to be ready.
+pub fn has_rejoined(status: &Status) -> bool {
+    // A voter that has lost its log is a learner for a moment, but then it is not ready.
+    let is_learner = status.role == Role::Learner
+        && status.members.iter().any(|it| it.node_id == Some(status.node_id));
+    if is_learner { status.health().is_ready() } else { status.has_rejoined() }
 }
 
 /// Checks the condition for this node or for all members. The error describes the first that fails.
@@ -132,17 +172,17 @@ fn check(statuses: &Statuses, condition: Condition, name: Option<&str>) -> Resul
     let check_node = |name: &str| {
         let status = statuses.get(name).ok_or_else(|| format!("{name} is unknown"))?;
         let status = status.as_ref().map_err(reason)?;
-        // A voter that has lost its log is a learner for a moment, but then it is not ready.
-        let is_learner = status.role == Role::Learner
-            && status.members.iter().any(|it| it.node_id == Some(status.node_id));
-        let is_met = match condition {
-            Condition::Rejoined if !is_learner => status.has_rejoined(),
-            Condition::Ready | Condition::Rejoined => status.health().is_ready(),
-            Condition::Leader => status.role == Role::Leader,
-        };
-        is_met
-            .then_some(())
-            .ok_or_else(|| format!("{name} is a {}: {}", status.role, status.health()))
+        let health = status.health();
+        match condition {
+            Condition::Leader if status.role == Role::Leader => Ok(()),
+            Condition::Leader => Err(format!("{name} does not lead ({}, {health})", status.role)),
+            Condition::Rejoined if has_rejoined(status) => Ok(()),
+            _ if !health.is_ready() => Err(format!("{name} is not ready ({health})")),
+            Condition::Ready => Ok(()),
+            Condition::Rejoined => Err(format!(
+                "{name} is ready, but has no vote yet or has not heard from all voters"
+            )),
+        }
     };
     match (condition, name) {
         (_, Some(name)) => check_node(name),
@@ -161,6 +201,7 @@ pub fn wait(
     let started_at = Instant::now();
     while let Err(problem) = check(&remote.statuses(), condition, name) {
         if started_at.elapsed() >= timeout.unwrap_or(WAIT_TIMEOUT) {
+            let problem = problem.trim_start_matches("timed out: ");
             return Err(Failure::ProblemFound(format!("timed out: {problem}")));
         }
         thread::sleep(WAIT_INTERVAL);

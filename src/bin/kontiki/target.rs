@@ -9,11 +9,13 @@ use serde_json::json;
 
 use crate::output::Failure;
 
+pub const DEFAULT_CONFIG: &str = "cluster.json";
+
 /// The flags that name a cluster. All values are texts, so that an unused variable is never an error.
 #[derive(Args)]
 pub struct Flags {
     /// The config file of the cluster
-    #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = "cluster.json")]
+    #[arg(short, long, global = true, env = "KONTIKI_CONFIG", default_value = DEFAULT_CONFIG)]
     config: PathBuf,
     /// The addresses of some nodes, instead of a config file
     #[arg(long = "nodes", global = true, env = "KONTIKI_NODES", value_name = "HOST:PORT,...")]

@@ -26,6 +26,10 @@ impl Caller {
         false
     }
 
+    pub fn is_interrupted(&mut self) -> bool {
+        false
+    }
+
     pub fn has_died(&self) -> bool {
         false
     }

@@ -14,7 +14,7 @@ use rustix::process::{
 };
 
 use super::role::Role;
-use super::signals::{GROUP_REPORT, Signals, TO_ALL, exit_code_after};
+use super::signals::{GROUP_REPORT, Signals, TO_ALL, TO_COMMAND, exit_code_after};
 use super::tree::{self, Process};
 use crate::output;
 use crate::process::POLL_INTERVAL;
@@ -28,11 +28,13 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 pub struct Caller {
     front: Pid,
     signals: Option<Signals>,
+    /// Whether a signal has arrived that requests the end of the whole job.
+    has_stop_signal: bool,
 }
 
 impl Caller {
     pub(super) fn new(front: Pid) -> Caller {
-        Caller { front, signals: None }
+        Caller { front, signals: None, has_stop_signal: false }
     }
 
     /// From now on, the signals that are passed on no longer end this process.
@@ -52,12 +54,20 @@ impl Caller {
         self.next_signal().is_some() || self.has_died()
     }
 
+    /// Returns whether the user has ever requested the end of the job, or the front has died.
+    pub fn is_interrupted(&mut self) -> bool {
+        while self.next_signal().is_some() {}
+        self.has_stop_signal || self.has_died()
+    }
+
     pub fn has_died(&self) -> bool {
         getppid() != Some(self.front)
     }
 
     fn next_signal(&mut self) -> Option<Signal> {
-        Some(self.signals.as_mut()?.take()?.signal)
+        let signal = self.signals.as_mut()?.take()?.signal;
+        self.has_stop_signal |= !TO_COMMAND.contains(&signal);
+        Some(signal)
     }
 }
 
