@@ -30,7 +30,7 @@ fn answer(site: &Site, arguments: &str, answer: &str, code: i32) -> String {
 #[test]
 fn the_list_shows_each_kind_without_control_characters() {
     let site = Site::new();
-    assert_eq!(lines(&site, "list --json", 0), [json!(0); 0]);
+    assert_eq!(site.run("list --json", 0), "");
     let shared = SharedClient::new(&site.node).label("me\x1b[2J");
     site.run("put m k 1", 0);
     site.run("push q 1", 0);

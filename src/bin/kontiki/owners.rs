@@ -26,7 +26,7 @@ pub struct Break {
     format: Format,
 }
 
-/// What the cluster knows about a lock.
+/// The owner of a lock, its delay and its waiters.
 struct LockState {
     owner: Option<Owner>,
     delay: Option<LockDelay>,
