@@ -46,7 +46,9 @@ pub fn init(path: &Path, nodes: &[String], data_dir: &str) -> Outcome {
         let invalid = || format!("{node:?} is invalid; write NAME=HOST:PORT");
         let (name, address) = node.split_once('=').ok_or_else(invalid)?;
         let entry = match NodeAddress::from(address) {
-            NodeAddress::Ip(address) => json!({"ip": address.ip(), "port": address.port()}),
+            NodeAddress::Ip(address) if address.port() > 0 => {
+                json!({"ip": address.ip(), "port": address.port()})
+            }
             NodeAddress::Host(host, port @ 1..) => json!({"host": host, "port": port}),
             _ => return Err(invalid().into()),
         };

@@ -150,13 +150,17 @@ fn fit_table(mut rows: Vec<Vec<String>>, width: usize) -> String {
 fn summary(statuses: &Statuses) -> String {
     let leader =
         statuses.values().flatten().filter(|it| it.role == Role::Leader).max_by_key(|it| it.term);
-    match leader.map(|leader| (&leader.node, leader.failure_tolerance())) {
-        Some((name, Some(1))) => format!("{name} leads. The cluster survives 1 more failure"),
-        Some((name, count)) => {
-            format!("{name} leads. The cluster survives {} more failures", count.unwrap_or(0))
-        }
-        None => "No node that answers is the leader".to_string(),
-    }
+    let Some(leader) = leader else { return "No node that answers is the leader".to_string() };
+    let failures = match leader.failure_tolerance().unwrap_or(0) {
+        1 => "1 more failure".to_string(),
+        count => format!("{count} more failures"),
+    };
+    // After a start, the table shows such a voter as ready, but it does not count yet.
+    let is_ready = |name| matches!(statuses.get(name), Some(Ok(it)) if it.health().is_ready());
+    let mut voters = leader.members.iter().filter(|it| it.is_voter());
+    let late = voters.find(|it| !it.is_up() && is_ready(&it.name));
+    let reason = late.map(|it| format!(", because {} is not marked as up yet", it.name));
+    format!("{} leads. The cluster survives {failures}{}", leader.node, reason.unwrap_or_default())
 }
 
 /// Returns whether another member may stop. A learner only has to be ready.
