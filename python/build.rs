@@ -10,7 +10,7 @@ use std::process::Command;
 use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    for path in ["../src", "../Cargo.toml"] {
+    for path in ["../src", "../Cargo.toml", "Cargo.lock"] {
         println!("cargo::rerun-if-changed={path}");
     }
     if !cfg!(feature = "program") {
@@ -20,8 +20,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (target, profile) = (env::var("TARGET")?, env::var("PROFILE")?);
     // The running build has locked its own directory. `out` is `PROFILE/build/PACKAGE/out` there.
     let build = out.ancestors().nth(3).ok_or("OUT_DIR has too few parents")?.join("program");
+    // The library's own workspace is not usable in the sdist, which lacks its members and its lock
+    // file. Cargo enables features of a dependency only if this package is selected, too.
     let status = Command::new(env::var("CARGO")?)
-        .args(["build", "--manifest-path", "../Cargo.toml", "--package", "kontiki"])
+        .args(["build", "--locked", "--package", "kontiki-raft", "--package", "kontiki"])
         .args(["--features", "cli", "--bin", "kontiki", "--target", &target])
         .args((profile == "release").then_some("--release"))
         .arg("--target-dir")
