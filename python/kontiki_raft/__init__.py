@@ -3,13 +3,19 @@
 The manual is `docs/python.md` in the repository of Kontiki.
 """
 
-from .client import Client
+from typing import TYPE_CHECKING
+
+from .claims import Terms
+from .client import Client, ClientOf
 from .config import Config, Event, Events
+from .counters import Counter
+from .endless import Endless
 from .errors import (
     Busy,
     CloseError,
     CommandError,
     ConfigError,
+    Conflict,
     Error,
     Fatal,
     Forked,
@@ -20,30 +26,46 @@ from .errors import (
     Unavailable,
     Unknown,
 )
+from .locks import Guard, Lock, Owner
+from .maps import Changes, HeldKey, Map, Prefix, Versioned
 from .node import RaftNode, Remote, Shared
 from .pending import Pending
+from .queues import Job, Queue, SetAsideJob
 from .replicated import Replicated, command, query
 from .request import Reply, Request
-from .shared import SharedClient
+from .shared import LockDelay, SharedClient, Structure
 from .status import Entry, Member, Status
+from .transaction import Committed, Transaction
 
 __all__ = [
     "Busy",
+    "Changes",
     "Client",
+    "ClientOf",
     "CloseError",
     "CommandError",
+    "Committed",
     "Config",
     "ConfigError",
+    "Conflict",
+    "Endless",
     "Entry",
     "Error",
     "Event",
     "Events",
     "Fatal",
     "Forked",
+    "Guard",
+    "HeldKey",
+    "Job",
+    "LockDelay",
     "Lost",
+    "Map",
     "Member",
     "NotFound",
+    "Owner",
     "Pending",
+    "Prefix",
     "RaftNode",
     "Refused",
     "Remote",
@@ -51,11 +73,20 @@ __all__ = [
     "Reply",
     "Request",
     "RequestError",
+    "SetAsideJob",
     "Shared",
     "SharedClient",
     "Status",
+    "Structure",
+    "Terms",
+    "Transaction",
     "Unavailable",
     "Unknown",
+    "Versioned",
     "command",
     "query",
 ]
+
+# `from kontiki_raft import *` omits these, which would replace those of the standard library.
+if TYPE_CHECKING:
+    __all__ += ["Counter", "Lock", "Queue"]

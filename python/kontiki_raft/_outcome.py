@@ -5,42 +5,94 @@ It is `[value]`, or `[module, class, arguments, attributes]` for an exception.
 
 import contextlib
 import sys
+from types import MemberDescriptorType
 from typing import Any
 
 from ._native import encode
 from .errors import CommandError
 
-
-def of_value(value: object) -> str:
-    return f"[{encode(value, 'reply')}]"
+# The attribute with the text of an exception. Clients of release 0.1.0 accept no fifth element.
+_TEXT = "__kontiki_text__"
 
 
 def of_exception(error: BaseException) -> str:
-    name = [type(error).__module__, type(error).__qualname__]
-    with contextlib.suppress(TypeError):
-        return encode([*name, error.args, vars(error)], "exception")
-    # The entry stays in the log, so an error here would stop all nodes for good.
+    """Never raises. The entry stays in the log, so an error here would stop all nodes for good."""
+    name = [_text(type(error).__module__), _text(type(error).__qualname__)]
     with contextlib.suppress(Exception):
-        return encode([*name, [str(error)], {}], "exception")
-    return encode([*name, [], {}], "exception")
+        fields = {it: getattr(error, it, None) for it in _fields_of(type(error))}
+        found = {key: it for key, it in fields.items() if it is not None} | vars(error)
+        attributes = {_text(key): _plain(it) for key, it in found.items()}
+        arguments = [_plain(it) for it in error.args]
+        return encode([*name, arguments, attributes | {_TEXT: _text(error)}], "exception")
+    return encode([*name, [_text(error)], {}], "exception")
 
 
-def result_of(outcome: list[Any]) -> Any:
-    """Returns the value, or raises the exception."""
-    if len(outcome) == 1:
-        return outcome[0]
-    raise _exception(*outcome)
+def _fields_of(cls: type) -> dict[str, MemberDescriptorType]:
+    """Returns the attributes that are not in `vars`: slots, and those of `OSError`."""
+    bases = [base for base in cls.__mro__ if base is OSError or "__slots__" in vars(base)]
+    members = {name: it for base in bases for name, it in vars(base).items()}
+    return {name: it for name, it in members.items() if isinstance(it, MemberDescriptorType)}
 
 
-def _exception(module: str, name: str, args: list[Any], attributes: dict[str, Any]) -> Exception:
+def _plain(value: object) -> object:
+    """Returns the value, or its text if JSON cannot keep it."""
+    try:
+        encode([[value]], "")
+    except TypeError:
+        return _text(value)
+    return value
+
+
+def _text(value: object) -> str:
+    try:
+        return str(value).encode(errors="backslashreplace").decode()
+    except Exception:
+        return f"<{type(value).__name__}>"
+
+
+def exception_of(module: str, name: str, args: list[Any], attributes: dict[str, Any]) -> Exception:
     """Imports nothing and runs no `__init__` of the program: the names come from the network."""
     found: Any = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, "__dict__", {}).get(part)
+    text = attributes.get(_TEXT, ", ".join(map(str, args)))
     if isinstance(found, type) and issubclass(found, Exception):
+        with contextlib.suppress(Exception):
+            error = _create(found, args, attributes)
+            if _has_text(error, attributes.get(_TEXT)):
+                return error
+            # Its `__str__` needs an attribute that JSON could not keep.
+            members = {
+                "__module__": found.__module__,
+                "__qualname__": found.__qualname__,
+                "__str__": lambda self: text,
+                "__reduce__": lambda self: (exception_of, (module, name, args, attributes)),
+            }
+            return _create(type(found.__name__, (found,), members), args, attributes)
+    return CommandError(f"{module}.{name}: {text}")
+
+
+def _create(cls: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
+    base = next(it for it in cls.__mro__ if it.__module__ == "builtins")
+    error: Exception = base.__new__(cls)  # type: ignore[call-overload]
+    if not issubclass(cls, OSError):  # its fields are among the attributes
         with contextlib.suppress(TypeError):
-            error = found(*args) if module == "builtins" else found.__new__(found)
-            error.args = tuple(args)
-            vars(error).update(attributes)
-            return error
-    return CommandError(f"{module}.{name}: {', '.join(map(str, args))}")
+            base.__init__(error, *args)  # type: ignore[misc]
+    object.__setattr__(error, "args", tuple(args))  # a dataclass may be frozen
+    fields = _fields_of(cls)
+    for key, value in attributes.items():
+        if key in fields:
+            fields[key].__set__(error, value)
+        elif key != _TEXT:
+            vars(error)[key] = value
+    return error
+
+
+def _has_text(error: Exception, expected: str | None) -> bool:
+    try:
+        text = str(error)
+    except Exception:
+        return False
+    # Python's own classes print their arguments, in which only tuples and quotes can differ.
+    prints_arguments = type(error).__str__ in (BaseException.__str__, KeyError.__str__)
+    return expected in (None, text) or prints_arguments

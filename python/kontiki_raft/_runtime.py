@@ -1,5 +1,6 @@
-"""The state of this process: the thread that takes the notices of nodes, forks, and the exit."""
+"""The state of this process: its two threads, its nodes and guards, and its exit."""
 
+import _thread
 import atexit
 import contextlib
 import itertools
@@ -8,17 +9,24 @@ import os
 import signal
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from . import _native
-from .errors import Error, Forked, RequestError, Unavailable
+from .errors import Error, RequestError, Unavailable
+
+T = TypeVar("T")
 
 # Waits return to the interpreter at this interval, so that it can handle signals.
 SLICE_SECONDS = 0.1
 # Time for which the exit waits for the commands of the nodes.
 EXIT_SECONDS = 3.0
+# The longest pause of the thread that logs. It also checks the commands that nobody waits for.
+_LOG_SECONDS = 0.25
+# Interval at which a greenlet checks for log lines or events.
+_POLL_SECONDS = 0.05
 
 
 class Stoppable(Protocol):
@@ -26,78 +34,134 @@ class Stoppable(Protocol):
     def _flush(self, seconds: float) -> Callable[[], object]: ...
 
 
+class Process:
+    """The state of one process. A forked child starts with a new one."""
+
+    def __init__(self) -> None:
+        self.nodes: weakref.WeakSet[Stoppable] = weakref.WeakSet()
+        # Like a thread, a node continues to run if the program drops it.
+        self.running: set[Stoppable] = set()
+        # Like `threading.Lock`, a lock stays held if the program drops its guard.
+        self.held: set[_native.Claim] = set()
+        self._prune_at = 0
+        # What to call when a token appears in the notices.
+        self.wakers: dict[int, Callable[[], object]] = {}
+        self.lock = threading.RLock()
+        # `None` before the first node or remote client.
+        self.log_thread: threading.Thread | None = None
+        self.is_exiting = False
+        self.has_stopped = False
+
+    def keep(self, claim: _native.Claim) -> None:
+        """Keeps a claim until it ends. Scans the others only when their number has doubled."""
+        if len(self.held) >= self._prune_at:
+            self.held.difference_update([it for it in list(self.held) if not it.is_held()])
+            self._prune_at = 2 * len(self.held)
+        self.held.add(claim)
+
+
 logger = logging.getLogger("kontiki")
-# Like a thread, a node continues to run if the program drops it.
-running: set[Stoppable] = set()
-# Like `threading.Lock`, a lock stays held if the program drops its guard.
-held: set[_native.Claim] = set()
-# What to call when a token appears in the notices.
-wakers: dict[int, Callable[[], object]] = {}
 tokens = itertools.count(1)
-
-_nodes: weakref.WeakSet[Stoppable] = weakref.WeakSet()
-_lock = threading.RLock()
-_thread: threading.Thread | None = None
-_is_forked = False
-_is_exiting = False
+# A server that forks in C runs no handler of `os.register_at_fork`, so the id decides.
+_processes: dict[int, Process] = {}
 
 
-def check() -> None:
-    """Raises an error in a forked process, whose nodes have no threads."""
-    if _is_forked:
-        raise Forked(
-            "this process was forked after it had created a node or a remote client; use the "
-            "start method 'spawn', or create them only after the fork"
-        )
+def current() -> Process:
+    return _processes.get(os.getpid()) or _processes.setdefault(os.getpid(), Process())
+
+
+def uses_gevent() -> bool:
+    """Returns whether a wait must let other greenlets run."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("socket") and not current().is_exiting
+
+
+def receive(source: Callable[[float], T], seconds: float) -> T:
+    """Calls a function that blocks for up to a time, without blocking other greenlets."""
+    if not uses_gevent():
+        return source(seconds)
+    result = source(0)
+    time.sleep(0 if result else min(seconds, _POLL_SECONDS))
+    return result
 
 
 def begin(node: Stoppable | None = None) -> None:
     """Prepares the process for the creation or the start of a node."""
-    check()
-    with _lock:
-        if _is_exiting:
+    process = current()
+    with process.lock:
+        if process.is_exiting:
             raise Error("the interpreter is exiting")
         if node is not None:
-            _nodes.add(node)
+            process.nodes.add(node)
         begin_remote()
 
 
 def begin_remote() -> None:
     """Prepares the process for a remote client. Unlike a node, it can start during the exit."""
-    global _thread
-    check()
-    with _lock:
+    process = current()
+    with process.lock:
         _native.set_log_level(logger.getEffectiveLevel())
-        if _thread is None:
-            _thread = threading.Thread(target=_pass_on_notices, name="kontiki", daemon=True)
-            _thread.start()
-            _close_remotes_at_exit()
+        if process.log_thread is None:
+            # With gevent, this is a greenlet, in which handlers can use its sockets and locks.
+            process.log_thread = threading.Thread(
+                target=_write_log, args=[process], name="kontiki", daemon=True
+            )
+            _start_real_thread(_wake_tasks, process.wakers)
+            _prepare_exit(process)
+            process.log_thread.start()
+
+
+def _start_real_thread(function: Callable[[T], None], argument: T) -> None:
+    start = _thread.start_new_thread
+    if monkey := sys.modules.get("gevent.monkey"):
+        start = monkey.get_original("_thread", "start_new_thread")
+    start(function, (argument,))
+
+
+def _wake_tasks(wakers: dict[int, Callable[[], object]]) -> None:
+    while True:
+        for token in _native.take_tokens():
+            with contextlib.suppress(Exception):  # the task has ended, or its loop is closed
+                wakers.pop(token)()
+
+
+def _write_log(process: Process) -> None:
+    is_last = False
+    while not is_last and process is current():  # a greenlet survives a fork
+        is_last = process.has_stopped
+        _native.check_unread()
+        for level, text in receive(_native.take_lines, 0 if is_last else _LOG_SECONDS):
+            with contextlib.suppress(Exception):  # a broken handler must not end this thread
+                logger.log(level, "%s", text)
+        _native.set_log_level(logger.getEffectiveLevel())
 
 
 class _LastStep:
     """Closes the remote clients when it is dropped. The global variables may be gone by then."""
 
-    def __init__(self) -> None:
-        self._held, self._close_remotes = held, _native.close_remotes
+    def __init__(self, process: Process) -> None:
+        self._held, self._close_remotes = process.held, _native.close_remotes
+        self._process_id, self._getpid = os.getpid(), os.getpid
 
     def __del__(self) -> None:
-        self._held.clear()  # releases the locks that no daemon thread was using
-        self._close_remotes()
+        if self._getpid() == self._process_id:
+            self._held.clear()  # releases the locks that no daemon thread was using
+            self._close_remotes()
 
 
-def _close_remotes_at_exit() -> None:
+def _prepare_exit(process: Process) -> None:
     # The interpreter clears `sys` after all other modules. Unlike with `atexit`, other exit
     # handlers, destructors and daemon threads can use their clients for as long as they run.
-    vars(sys)["_kontiki_last_step"] = _LastStep()
+    vars(sys)["_kontiki_last_step"] = _LastStep(process)
     # A forked child of `multiprocessing` ends with `os._exit`, after it has run these finalizers.
     processes = sys.modules.get("multiprocessing")
     if processes and processes.parent_process() and processes.get_start_method() != "spawn":
         from multiprocessing.util import Finalize
 
-        Finalize(None, _close_remotes_after_threads, exitpriority=-100)
+        Finalize(None, _exit_after_threads, exitpriority=-100)
 
 
-def _close_remotes_after_threads() -> None:
+def _exit_after_threads() -> None:
     """The child joins its threads only after its finalizers, so a further thread waits for them."""
 
     def others() -> list[threading.Thread]:
@@ -107,6 +171,7 @@ def _close_remotes_after_threads() -> None:
     def close() -> None:
         while threads := others():
             threads[0].join()
+        _stop_all()
         _native.close_remotes()
 
     if others():
@@ -115,41 +180,27 @@ def _close_remotes_after_threads() -> None:
         close()
 
 
-def _pass_on_notices() -> None:
-    is_last = False
-    while not is_last:
-        ready, lines = _native.take_notices(250)
-        is_last = 0 in ready
-        for token in ready:
-            wake = wakers.pop(token, None)
-            if wake is not None:
-                with contextlib.suppress(RuntimeError):  # the event loop is closed
-                    wake()
-        for level, text in lines:
-            with contextlib.suppress(Exception):  # a broken handler must not end this thread
-                logger.log(level, "%s", text)
-        _native.set_log_level(logger.getEffectiveLevel())
-
-
 @atexit.register
 def _stop_all() -> None:
     """Stops the nodes, because no state machine may run while the interpreter is finalized."""
-    global _is_exiting
-    if _is_forked or _thread is None:
+    process = current()
+    if process.log_thread is None or process.is_exiting:
         return
-    with _lock:
-        _is_exiting = True
-        nodes = list(_nodes)
+    with process.lock:
+        process.is_exiting = True
+        nodes = list(process.nodes)
     with contextlib.suppress(ValueError):  # this is not the main thread
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # in case a command does not end
     _native.begin_exit()
-    if running:
+    if process.running:
         _native.close_remotes()  # their commands may need these nodes
-        _flush(list(running))
+        _flush(list(process.running))
     for node in nodes:
         node.stop()
-    _native.notify(0)
-    _thread.join(5)
+    _native.check_unread()
+    process.has_stopped = True
+    _native.interrupt_lines()
+    process.log_thread.join(5)
 
 
 def _flush(nodes: list[Stoppable]) -> None:
@@ -165,12 +216,3 @@ def _flush(nodes: list[Stoppable]) -> None:
             print(f"kontiki: the exit gives up the commands of a node: {error}", file=sys.stderr)
         except RequestError:
             pass
-
-
-def _on_fork() -> None:
-    global _is_forked
-    _is_forked = _thread is not None
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_on_fork)

@@ -1,14 +1,26 @@
 """Calls the commands and queries of a replicated class."""
 
+import inspect
 import json
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
-from . import _outcome, _runtime
-from ._native import encode
-from .node import RaftNode, Remote
+from . import _native, _outcome
+from .node import RaftNode, Remote, native_of
 from .pending import Pending
 from .replicated import Replicated, kind_of
+
+S = TypeVar("S", bound=Replicated)
+
+# The type of a client, as in `stock: ClientOf[Stock]`. Python cannot derive one class from the
+# methods of another. So type checkers take a client for the class itself, whose commands and
+# queries return a `Pending` (`_Method` in `replicated`).
+ClientOf: TypeAlias = type[S]
+
+# The options that PySyncObj adds to each command.
+_FOREIGN_OPTIONS = frozenset(["sync", "callback", "timeout"])
+
+_decode = json.JSONDecoder().raw_decode
 
 
 class Client:
@@ -19,6 +31,32 @@ class Client:
     applied once, even if it is sent again.
     """
 
+    if TYPE_CHECKING:
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            cluster: RaftNode | Remote,
+            state: type[S],
+            *,
+            timeout: float | None = None,
+            local: bool = False,
+            request_id: str | None = None,
+        ) -> ClientOf[S]: ...
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            cluster: RaftNode[S],
+            state: None = None,
+            *,
+            timeout: float | None = None,
+            local: bool = False,
+            request_id: str | None = None,
+        ) -> ClientOf[S]: ...
+
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any: ...
+
     def __init__(
         self,
         cluster: RaftNode | Remote,
@@ -28,34 +66,48 @@ class Client:
         local: bool = False,
         request_id: str | None = None,
     ) -> None:
+        self._cluster = native_of(cluster)
         cls = state or getattr(cluster, "_state", None)
         if not (isinstance(cls, type) and issubclass(cls, Replicated)):
             raise TypeError("pass the replicated class, as in Client(cluster, Stock)")
         self._class = cls
-        self._send = (cluster._node if isinstance(cluster, RaftNode) else cluster._remote).send
         self._options = (timeout, local, request_id)
 
     def __getattr__(self, name: str) -> Callable[..., Pending[Any]]:
         kind = None if name == "_class" else kind_of(self._class, name)
         if kind is None:
             raise AttributeError(f"the replicated class has no command or query {name!r}")
-        (timeout, local, request_id), send, is_query = self._options, self._send, kind == "query"
-        request = "call_local" if is_query and local else f"call_{kind}"
-        options = (None if is_query else request_id, timeout, is_query and not local)
-        head, convert = encode(name, "name"), _answer if is_query else _reply
+        (timeout, local, request_id), cls = self._options, self._class
+        convert = _reply if kind == "command" else _answer
+        kind = "local" if kind == "query" and local else kind
+        send = _native.Method(self._cluster, name, kind, request_id, timeout).send
 
         def call(*args: object, **kwargs: object) -> Pending[Any]:
-            _runtime.check()
-            text = f"[{head},{encode(args, 'args')},{encode(kwargs, 'kwargs')}]"
-            return Pending(send((request, text, *options)), convert)
+            if kwargs and not _FOREIGN_OPTIONS.isdisjoint(kwargs):
+                _check_options(cls, name, _FOREIGN_OPTIONS.intersection(kwargs))
+            return Pending(send(args, kwargs), convert)
 
         vars(self)[name] = call
         return call
 
 
+def _check_options(cls: type, name: str, options: frozenset[str]) -> None:
+    """A caller with `sync=True` does not wait, so it would never see that the node refuses it."""
+    parameters = inspect.signature(getattr(cls, name), follow_wrapped=False).parameters
+    unknown = sorted(options.difference(parameters))
+    if unknown and not any(it.kind == it.VAR_KEYWORD for it in parameters.values()):
+        raise TypeError(
+            f"{cls.__name__}.{name} has no parameter {unknown[0]!r}. The call returns a Pending: "
+            "use .wait(), .wait(timeout) or await"
+        )
+
+
 def _reply(output: tuple[int, int, str]) -> Any:
-    return _outcome.result_of(json.loads(output[2]))
+    outcome = _decode(output[2])[0]
+    if len(outcome) == 1:
+        return outcome[0]
+    raise _outcome.exception_of(*outcome)
 
 
 def _answer(output: tuple[int, int, str]) -> Any:
-    return _outcome.result_of(json.loads(json.loads(output[2])))
+    return _reply((0, 0, json.loads(output[2])))

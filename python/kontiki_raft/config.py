@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from . import _native, _runtime
+from .errors import Forked
 
 ConfigSource: TypeAlias = "Config | str | os.PathLike[str] | Mapping[str, Any] | Sequence[str]"
 
@@ -40,17 +41,19 @@ class Events:
 
     def __init__(self, events: _native.Events, timeout: float | None) -> None:
         self._events = events
+        self._process = _runtime.current()
         self._timeout = float("inf") if timeout is None else timeout
 
     def __iter__(self) -> "Events":
         return self
 
     def __next__(self) -> Event:
-        _runtime.check()
+        if self._process.log_thread is not None and self._process is not _runtime.current():
+            raise Forked("these events belong to the process from which this one was forked")
         end = time.monotonic() + self._timeout
         while True:
             left = max(0.0, end - time.monotonic())
-            text = self._events.wait(min(left, _runtime.SLICE_SECONDS))
+            text = _runtime.receive(self._events.wait, min(left, _runtime.SLICE_SECONDS))
             if text:
                 return Event(**json.loads(text))
             if text == "" or left == 0:

@@ -14,6 +14,11 @@ class RequestError(Error):
 
     kind = ""
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether a later call may succeed. A command may still have taken effect."""
+        return self.kind in ("busy", "no_reply", "unavailable", "unknown")
+
 
 class Unavailable(RequestError):
     """The cluster has not answered in time. The request has no effect, so you can repeat it."""
@@ -36,11 +41,21 @@ class NotFound(RequestError):
 
 
 class Lost(RequestError):
-    """The lock or the job is no longer held."""
+    """The lock, the job or the key is no longer held."""
+
+    kind = "lost"
+
+
+class Conflict(RequestError):
+    """A transaction has changed nothing, because `key` in `map` has another `version`, or none."""
+
+    map = ""
+    key = ""
+    version: int | None = None
 
 
 class Forked(RequestError):
-    """The process was forked after it had created a node or a remote client."""
+    """The object belongs to the process from which this one was forked. Create a new one."""
 
     kind = "forked"
 
@@ -69,6 +84,7 @@ CLASSES: dict[str, type[Exception]] = {
     "": RequestError,
     "busy": Busy,
     "config": ConfigError,
+    "conflict": Conflict,
     "forked": Forked,
     "invalid": Refused,
     "lost": Lost,

@@ -3,14 +3,19 @@
 import contextlib
 import json
 from collections.abc import Callable, Iterator
+from typing import Any, Generic, TypeVar, overload
 
 from . import _native, _runtime
+from ._driver import Driver
+from ._typing import State_co
 from .config import Config, ConfigSource
 from .errors import CloseError
 from .pending import Pending
-from .replicated import Driver, Replicated
-from .request import Reply, fields_of, reply_of
+from .replicated import Replicated
+from .request import Reply, reply_of, request_of
 from .status import Status, status_of
+
+S = TypeVar("S", bound=Replicated)
 
 # Time for which `close` and the end of a `with` block wait for commands.
 CLOSE_SECONDS = 10.0
@@ -20,67 +25,81 @@ class Shared:
     """The state machine with maps, counters, queues and locks. Use it through `SharedClient`."""
 
 
-class RaftNode:
+class RaftNode(Generic[State_co]):
     """A member of a cluster, with its own threads. `with` starts it, and stops it at the end.
 
     `state` is a subclass of `Replicated`, a function that returns an instance of one, or `Shared`.
-    Without it, the cluster keeps the newest value.
+    Without it, the cluster keeps the newest value. With `shared`, the node has the shared
+    structures next to its class.
     """
+
+    @overload
+    def __init__(
+        self: "RaftNode[S]",
+        config: ConfigSource,
+        name: str,
+        state: Callable[[], S],
+        *,
+        shared: bool = False,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self: "RaftNode[Any]",
+        config: ConfigSource,
+        name: str,
+        state: Callable[[], Replicated] | type[Shared] | None = None,
+        *,
+        shared: bool = False,
+    ) -> None: ...
 
     def __init__(
         self,
         config: ConfigSource,
         name: str,
         state: Callable[[], Replicated] | type[Shared] | None = None,
+        *,
+        shared: bool = False,
     ) -> None:
         _runtime.begin()
         self._state = state
-        factory = None if state is None or state is Shared else _factory(state)
-        self._node = _native.Node(Config(config)._config, name, factory, state is Shared)
+        factory = None if state is None or state is Shared else self._driver_factory(state)
+        self._node = _native.Node(Config(config)._config, name, factory, shared or state is Shared)
         _runtime.begin(self)
+
+    def _driver_factory(self, state: Callable[[], object]) -> Callable[[], Driver]:
+        return lambda: Driver(state)
 
     def start(self) -> None:
         """Starts the node, also after `stop`. It runs until `stop`, or until the program exits."""
+        self._node.status()  # raises in a forked child, whose exit must not stop this node
         _runtime.begin(self)
         self._node.start()
-        _runtime.running.add(self)
+        _runtime.current().running.add(self)
 
     def stop(self) -> None:
         """Stops the node, which remains a member. A leader first hands over."""
-        _runtime.check()
         self._node.stop()
-        _runtime.running.discard(self)
+        _runtime.current().running.discard(self)
 
     def client_request(self, request: object) -> Pending[Reply]:
         """Sends a `Request`. Any other value is a command."""
-        _runtime.check()
-        return Pending(self._node.send(fields_of(request)), reply_of)
+        return Pending(self._node.send(request_of(request)), reply_of)
 
     def check_committed_entry(self) -> Status:
         """Returns the status of this node at once. Its `entry` is the newest command."""
-        _runtime.check()
         return status_of(json.loads(self._node.status()))
 
     def _flush(self, seconds: float) -> Callable[[], object]:
         """Returns a function that waits until the earlier commands of this node have ended."""
         return Pending(self._node.flush(seconds), str).wait
 
-    def __enter__(self) -> "RaftNode":
+    def __enter__(self) -> "RaftNode[State_co]":
         self.start()
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.stop()
-
-
-def _factory(state: Callable[[], object]) -> Callable[[], Driver]:
-    def create() -> Driver:
-        instance = state()
-        if not isinstance(instance, Replicated):
-            raise TypeError(f"{type(instance).__name__} is not a subclass of Replicated")
-        return Driver(instance)
-
-    return create
 
 
 class Remote:
@@ -95,13 +114,11 @@ class Remote:
 
     def client_request(self, request: object) -> Pending[Reply]:
         """Sends a `Request`. Any other value is a command."""
-        _runtime.check()
-        return Pending(self._remote.send(fields_of(request)), reply_of)
+        return Pending(self._remote.send(request_of(request)), reply_of)
 
     def statuses(self) -> dict[str, Status | None]:
         """Returns the status of each node, or `None` if it does not answer."""
-        _runtime.check()
-        statuses = json.loads(self._remote.statuses())
+        statuses = Pending(self._remote.statuses(), json.loads).wait()
         return {name: status and status_of(status) for name, status in statuses.items()}
 
     @property
@@ -109,9 +126,13 @@ class Remote:
         """How often the client has followed a restore. Earlier versions have no meaning then."""
         return self._remote.cluster_changes()
 
+    @property
+    def feature_level(self) -> int:
+        """The level that the nodes have last reported. It is 0 before the first request."""
+        return self._remote.feature_level()
+
     def ready(self, timeout: float) -> Pending[None]:
         """Ends when the cluster answers a linearizable read, or with `Unavailable`."""
-        _runtime.check()
         return Pending(self._remote.ready(timeout), json.loads)
 
     def wait_ready(self, timeout: float) -> None:
@@ -134,7 +155,6 @@ class Remote:
             await closing
 
     def _close(self, timeout: float) -> Pending[None]:
-        _runtime.check()
         return Pending(self._remote.close(timeout), _raise_close_error)
 
     @contextlib.contextmanager
@@ -163,6 +183,14 @@ class Remote:
     async def __aexit__(self, kind: object, *exception: object) -> None:
         with _keeping_exception(kind):
             await self.aclose(CLOSE_SECONDS if kind is None else _runtime.EXIT_SECONDS)
+
+
+def native_of(cluster: RaftNode | Remote) -> _native.Node | _native.Remote:
+    if isinstance(cluster, RaftNode):
+        return cluster._node
+    if isinstance(cluster, Remote):
+        return cluster._remote
+    raise TypeError(f"a client needs a RaftNode or a Remote, not a {type(cluster).__name__}")
 
 
 def _raise_close_error(text: str) -> None:

@@ -29,6 +29,7 @@ class Request:
     _id: str | None = None
     _timeout: float | None = None
     _after_commands: bool = False
+    _is_urgent: bool = False
 
     @staticmethod
     def command(value: object) -> "Request":
@@ -82,8 +83,11 @@ class Request:
         """Lets a query wait for the earlier commands of this node."""
         return replace(self, _after_commands=True)
 
+    def urgent(self) -> "Request":
+        """Lets a request of a remote client overtake its other ones, as a renewal does."""
+        return replace(self, _is_urgent=True)
 
-def fields_of(value: object) -> tuple[str, str, str | None, float | None, bool]:
-    """Returns a request for the native module. Any other value is a command."""
-    request = value if isinstance(value, Request) else Request.command(value)
-    return request._kind, request._text, request._id, request._timeout, request._after_commands
+
+def request_of(value: object) -> Request:
+    """Any value other than a request is a command."""
+    return value if isinstance(value, Request) else Request.command(value)

@@ -40,6 +40,11 @@ class Status:
     applied_index: int
     details: dict[str, Any]
 
+    @property
+    def feature_level(self) -> int:
+        """The level of the cluster. A node of release 0.1.0 reports none, which gives 0."""
+        return int(self.details.get("feature_level", 0))
+
 
 def status_of(fields: dict[str, Any]) -> Status:
     entry = fields.pop("entry")

@@ -1,4 +1,4 @@
-//! A future that Python threads can wait for, and that asyncio tasks can poll.
+//! A future that Python threads can wait for, and that tasks and greenlets can poll.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,10 +11,12 @@ use futures_channel::oneshot;
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 
+use crate::claim::Claim;
 use crate::errors::{Failure, duration};
-use crate::notices::notify;
+use crate::notices::wake_task;
+use crate::process::Local;
 use crate::remote::KeepOpen;
-use crate::structures::Claim;
+use crate::unread;
 
 /// The result of a call.
 #[derive(Clone, IntoPyObject)]
@@ -26,8 +28,10 @@ pub enum Output {
     Claim(Claim),
 }
 
+pub type Running = Pin<Box<dyn Future<Output = Result<Output, Failure>> + Send>>;
+
 enum State {
-    Running(Pin<Box<dyn Future<Output = Result<Output, Failure>> + Send>>),
+    Running(Running),
     Done(Result<Output, Failure>),
 }
 
@@ -45,7 +49,7 @@ impl Wake for Sleepers {
         for sleeper in self.0.lock().drain(..) {
             match sleeper {
                 Sleeper::Thread(thread) => thread.unpark(),
-                Sleeper::Task(token) => notify(token),
+                Sleeper::Task(token) => wake_task(token),
             }
         }
     }
@@ -53,15 +57,35 @@ impl Wake for Sleepers {
 
 #[pyclass(frozen)]
 pub struct Call {
+    progress: Local<Progress>,
+    keep_open: KeepOpen,
+    /// The name of a command, and whether its reply can be a Python exception.
+    command: Option<(Arc<str>, bool)>,
+}
+
+struct Progress {
     state: Mutex<State>,
     sleepers: Arc<Sleepers>,
-    _keep_open: KeepOpen,
+}
+
+/// A command continues without its call, so its failure needs another reader.
+impl Drop for Call {
+    fn drop(&mut self) {
+        if let Some((name, has_outcome)) = self.command.take()
+            && let Ok(progress) = self.progress.get()
+            && let Some(future) = progress.take_future()
+        {
+            let failures = self.keep_open.failures();
+            unread::follow(unread::Command { name, has_outcome, failures }, future);
+        }
+    }
 }
 
 impl Call {
     pub fn new(future: impl Future<Output = Result<Output, Failure>> + Send + 'static) -> Call {
         let state = Mutex::new(State::Running(Box::pin(future)));
-        Call { state, sleepers: Arc::default(), _keep_open: KeepOpen::default() }
+        let progress = Local::new(Progress { state, sleepers: Arc::default() });
+        Call { progress, keep_open: KeepOpen::default(), command: None }
     }
 
     /// Runs a function that blocks in a new thread, so that Ctrl-C can end the wait for it.
@@ -76,8 +100,31 @@ impl Call {
     }
 
     /// Keeps a remote client open for as long as this call exists.
-    pub fn keeping(self, client: &KeepOpen) -> Call {
-        Call { _keep_open: client.clone(), ..self }
+    pub fn keeping(mut self, client: &KeepOpen) -> Call {
+        self.keep_open = client.clone();
+        self
+    }
+
+    /// Marks a command, whose failure is logged if nobody reads it.
+    pub fn of_command(mut self, name: &str) -> Call {
+        self.command = Some((name.into(), false));
+        self
+    }
+
+    /// Marks a command of a Python class, whose exception is logged, too.
+    pub fn of_method(mut self, name: &Arc<str>) -> Call {
+        self.command = Some((Arc::clone(name), true));
+        self
+    }
+}
+
+impl Progress {
+    fn take_future(&self) -> Option<Running> {
+        let placeholder = State::Done(Ok(Output::Json(String::new())));
+        match std::mem::replace(&mut *self.state.lock(), placeholder) {
+            State::Running(future) => Some(future),
+            State::Done(_) => None,
+        }
     }
 
     fn result(&self) -> Option<Result<Output, Failure>> {
@@ -114,26 +161,36 @@ impl Call {
 
 #[pymethods]
 impl Call {
+    /// Returns `None` if the call has not ended.
+    fn result(&self) -> Result<Option<Output>, Failure> {
+        self.progress.get()?.result().transpose()
+    }
+
     /// Blocks for up to this time. Returns `None` if the call has not ended.
     fn wait(&self, py: Python<'_>, seconds: f64) -> Result<Option<Output>, Failure> {
-        if let Some(result) = self.result() {
-            return result.map(Some);
-        }
+        let progress = self.progress.get()?;
         check_may_block()?;
         let end = Instant::now() + duration(seconds.min(1.0))?;
-        py.detach(|| self.block(end)).transpose()
+        py.detach(|| progress.block(end)).transpose()
     }
 
     /// Returns `None` if the call has not ended. The token then appears in the notices later.
     fn poll(&self, token: u64) -> Result<Option<Output>, Failure> {
-        self.sleepers.0.lock().push(Sleeper::Task(token));
-        self.result().transpose()
+        let progress = self.progress.get()?;
+        let mut sleepers = progress.sleepers.0.lock();
+        if !sleepers.iter().any(|it| matches!(it, Sleeper::Task(it) if *it == token)) {
+            sleepers.push(Sleeper::Task(token));
+        }
+        drop(sleepers);
+        progress.result().transpose()
     }
 
     /// Drops the future, or its result.
-    fn cancel(&self) {
-        *self.state.lock() = State::Done(Err(Failure::new("stopped", "the wait was cancelled")));
-        Arc::clone(&self.sleepers).wake();
+    fn cancel(&self) -> Result<(), Failure> {
+        let Progress { state, sleepers } = self.progress.get()?;
+        *state.lock() = State::Done(Err(Failure::new("stopped", "the wait was cancelled")));
+        Arc::clone(sleepers).wake();
+        Ok(())
     }
 }
 

@@ -8,13 +8,15 @@ use pyo3::types::PyDict;
 /// An error that can be created without the GIL.
 #[derive(Clone)]
 pub struct Failure {
-    kind: String,
-    message: String,
+    pub kind: String,
+    pub message: String,
+    /// The map, the key and the current version of a failed condition.
+    conflict: Option<Box<(String, String, Option<u64>)>>,
 }
 
 impl Failure {
     pub fn new(kind: &str, message: impl ToString) -> Failure {
-        Failure { kind: kind.to_string(), message: message.to_string() }
+        Failure { kind: kind.to_string(), message: message.to_string(), conflict: None }
     }
 }
 
@@ -34,11 +36,17 @@ impl From<RequestError> for Failure {
 impl From<shared::Error> for Failure {
     fn from(error: shared::Error) -> Failure {
         match error {
+            // The text of the inner error recommends a request id, which these calls do not take.
+            shared::Error::Request(RequestError::Unknown) => Failure::new("unknown", error),
             shared::Error::Request(error) => error.into(),
             shared::Error::TimedOut => Failure::new("timed_out", error),
             shared::Error::Lost => Failure::new("lost", error),
             shared::Error::Limit(_) => Failure::new("too_large", error),
             shared::Error::NoTicks => Failure::new("refused", error),
+            shared::Error::Conflict { ref map, ref key, version, .. } => {
+                let conflict = Some(Box::new((map.clone(), key.clone(), version)));
+                Failure { conflict, ..Failure::new("conflict", &error) }
+            }
             _ => Failure::new("invalid", error),
         }
     }
@@ -59,13 +67,18 @@ pub fn classes(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
 /// This must run no Python code. During the exit, the interpreter can end a daemon thread in any
 /// such code, and unwinding through Rust crashes the process.
 impl From<Failure> for PyErr {
-    fn from(Failure { kind, message }: Failure) -> PyErr {
+    fn from(Failure { kind, message, conflict }: Failure) -> PyErr {
         let exception = |py: Python<'_>| {
             let classes = classes(py)?;
             let class =
                 classes.get_item(&kind)?.map_or_else(|| classes.as_any().get_item(""), Ok)?;
             let exception = class.call1((message,))?;
             exception.setattr("kind", &kind)?;
+            if let Some((map, key, version)) = conflict.as_deref() {
+                exception.setattr("map", map)?;
+                exception.setattr("key", key)?;
+                exception.setattr("version", version)?;
+            }
             Ok(PyErr::from_value(exception))
         };
         Python::attach(exception).unwrap_or_else(|error| error)

@@ -21,6 +21,23 @@ pub fn encode_state(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
     Writer { out: Vec::new(), containers: Some(HashSet::new()) }.finish(value, name)
 }
 
+/// Encodes a call as a list with the name of the method, its arguments, and its keyword arguments.
+pub fn encode_call(
+    method: &str,
+    args: &Bound<'_, PyAny>,
+    kwargs: &Bound<'_, PyAny>,
+) -> PyResult<String> {
+    let mut writer = Writer { out: Vec::with_capacity(128), containers: None };
+    writer.out.push(b'[');
+    serde_json::to_writer(&mut writer.out, method).expect("a vector accepts any text");
+    for (value, name) in [(args, "args"), (kwargs, "kwargs")] {
+        writer.out.push(b',');
+        writer.write(value, 0).map_err(|refusal| refusal.into_error(name))?;
+    }
+    writer.out.push(b']');
+    Ok(writer.into_text())
+}
+
 struct Writer {
     out: Vec<u8>,
     /// The addresses of the lists and dicts so far, if the value is a state.
@@ -41,16 +58,21 @@ impl Refusal {
     fn below(self, key: impl std::fmt::Debug) -> Refusal {
         Refusal { path: format!("[{key:?}]{}", self.path), ..self }
     }
+
+    fn into_error(self, name: &str) -> PyErr {
+        let Refusal { path, problem } = self;
+        PyTypeError::new_err(format!("JSON cannot keep {name}{path}, because it {problem}"))
+    }
 }
 
 impl Writer {
     fn finish(mut self, value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
-        match self.write(value, 0) {
-            Ok(()) => Ok(String::from_utf8(self.out).expect("JSON is UTF-8")),
-            Err(Refusal { path, problem }) => Err(PyTypeError::new_err(format!(
-                "JSON cannot keep {name}{path}, because it {problem}"
-            ))),
-        }
+        self.write(value, 0).map_err(|refusal| refusal.into_error(name))?;
+        Ok(self.into_text())
+    }
+
+    fn into_text(self) -> String {
+        String::from_utf8(self.out).expect("JSON is UTF-8")
     }
 
     fn write(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Result<(), Refusal> {

@@ -2,18 +2,22 @@
 //! `kontiki_raft` add Python's idioms.
 //!
 //! Only the thread of a state machine takes the GIL. The other threads of a node reach Python through
-//! the queue in `notices`, so a busy interpreter cannot delay a heartbeat.
+//! the queues in `notices`, so a busy interpreter cannot delay a heartbeat.
 
 mod call;
+mod claim;
 mod config;
 mod errors;
 mod json;
 mod machine;
+mod method;
 mod node;
 mod notices;
+mod process;
 mod remote;
 mod signatures;
 mod structures;
+mod unread;
 
 #[pyo3::pymodule]
 mod _native {
@@ -22,17 +26,23 @@ mod _native {
     #[pymodule_export]
     use crate::call::Call;
     #[pymodule_export]
+    use crate::claim::Claim;
+    #[pymodule_export]
     use crate::config::{Config, Events};
     #[pymodule_export]
     use crate::json::{encode, encode_state};
     #[pymodule_export]
+    use crate::method::Method;
+    #[pymodule_export]
     use crate::node::Node;
     #[pymodule_export]
-    use crate::notices::{notify, set_log_level, take_notices};
+    use crate::notices::{begin_exit, interrupt_lines, set_log_level, take_lines, take_tokens};
     #[pymodule_export]
-    use crate::remote::{Remote, begin_exit, close_remotes};
+    use crate::remote::{Remote, close_remotes};
     #[pymodule_export]
-    use crate::structures::{Claim, Structures};
+    use crate::structures::Structures;
+    #[pymodule_export]
+    use crate::unread::check_unread;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -1,4 +1,4 @@
-//! The state machine that calls a Python object (`Driver` in `kontiki_raft.replicated`).
+//! The state machine that calls a Python object (`Driver` in `kontiki_raft._driver`).
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -11,21 +11,41 @@ use crate::call::{Call, Output};
 use crate::config::Config;
 use crate::errors::{Failure, duration};
 use crate::machine::PythonClass;
+use crate::process::Local;
 
 /// The fields of `kontiki_raft.Request`.
 #[derive(FromPyObject)]
-pub struct Request(String, String, Option<String>, Option<f64>, bool);
+pub struct Request {
+    #[pyo3(attribute("_kind"))]
+    kind: String,
+    #[pyo3(attribute("_text"))]
+    text: String,
+    #[pyo3(attribute("_id"))]
+    id: Option<String>,
+    #[pyo3(attribute("_timeout"))]
+    timeout: Option<f64>,
+    #[pyo3(attribute("_after_commands"))]
+    after_commands: bool,
+    #[pyo3(attribute("_is_urgent"))]
+    is_urgent: bool,
+}
 
 impl Request {
-    pub fn build(self) -> Result<kontiki::Request, Failure> {
+    pub fn send(
+        self,
+        send: impl FnOnce(kontiki::Request) -> Result<Call, Failure>,
+    ) -> Result<Call, Failure> {
+        let is_read = matches!(self.kind.as_str(), "query" | "local" | "lookup");
+        let call = send(self.build()?)?;
+        Ok(if is_read { call } else { call.of_command("client_request") })
+    }
+
+    fn build(self) -> Result<kontiki::Request, Failure> {
         use kontiki::Request as Built;
-        let Request(kind, text, id, timeout, after_commands) = self;
+        let Request { kind, text, id, timeout, after_commands, is_urgent } = self;
         let value = || serde_json::from_str::<Value>(&text);
         let member = || serde_json::from_str::<(String, String)>(&text);
         let mut request = match kind.as_str() {
-            "call_command" => Built::bytes(&text),
-            "call_query" => Built::query(&text),
-            "call_local" => Built::local(&text),
             "command" => Built::command(&value()?),
             "query" => Built::query(&value()?),
             "local" => Built::local(&value()?),
@@ -42,6 +62,9 @@ impl Request {
         }
         if let Some(seconds) = timeout {
             request = request.within(duration(seconds)?);
+        }
+        if is_urgent {
+            request = request.urgent();
         }
         Ok(if after_commands { request.after_commands() } else { request })
     }
@@ -72,7 +95,13 @@ pub fn status_json(status: Status) -> Value {
 }
 
 #[pyclass(frozen)]
-pub struct Node(pub RaftNode, Machine);
+pub struct Node(Local<RaftNode>, Machine);
+
+impl Node {
+    pub fn node(&self) -> Result<&RaftNode, Failure> {
+        self.0.get()
+    }
+}
 
 enum Machine {
     Class,
@@ -83,7 +112,9 @@ enum Machine {
 /// The node waits for its state machine, which may wait for the GIL.
 impl Drop for Node {
     fn drop(&mut self) {
-        Python::try_attach(|py| py.detach(|| self.0.stop()));
+        if let Ok(node) = self.node() {
+            Python::try_attach(|py| py.detach(|| node.stop()));
+        }
     }
 }
 
@@ -103,41 +134,47 @@ impl Node {
             // The main thread of the node must never wait for the GIL.
             Some(factory) => {
                 let config = config.with(json!({"inline_apply_ms": 0}))?;
-                (config.state_machine(move |_| PythonClass::new(&factory)), Machine::Class)
+                let class = move |_: &str| PythonClass::new(&factory);
+                let config = match is_shared {
+                    true => config.state_machine(move |name| class(name).map(Shared::with)),
+                    false => config.state_machine(class),
+                };
+                (config, Machine::Class)
             }
             None if is_shared => (config.state_machine(|_| Shared::default()), Machine::Shared),
             None => (config, Machine::NewestValue),
         };
-        Ok(Node(py.detach(|| RaftNode::new(config, name))?, machine))
+        Ok(Node(Local::new(py.detach(|| RaftNode::new(config, name))?), machine))
     }
 
     fn start(&self, py: Python<'_>) -> Result<(), Failure> {
-        Ok(py.detach(|| self.0.start())?)
+        let node = self.node()?;
+        Ok(py.detach(|| node.start())?)
     }
 
-    fn stop(&self, py: Python<'_>) {
-        py.detach(|| self.0.stop());
+    fn stop(&self, py: Python<'_>) -> Result<(), Failure> {
+        self.node().map(|node| py.detach(|| node.stop()))
     }
 
     fn send(&self, request: Request) -> Result<Call, Failure> {
-        call(self.0.client_request(request.build()?))
+        request.send(|request| call(self.node()?.client_request(request)))
     }
 
     /// Ends when the earlier commands have ended. Without any, it needs no other node.
     fn flush(&self, seconds: f64) -> Result<Call, Failure> {
-        let limit = duration(seconds)?;
+        let (node, limit) = (self.node()?, duration(seconds)?);
         match self.1 {
-            Machine::Class => Ok(flush::<PythonClass>(&self.0, limit)),
-            Machine::Shared => Ok(flush::<Shared>(&self.0, limit)),
+            Machine::Class => Ok(flush::<PythonClass>(node, limit)),
+            Machine::Shared => Ok(flush::<Shared>(node, limit)),
             Machine::NewestValue => {
                 let read = kontiki::Request::local(&()).after_commands().within(limit);
-                call(self.0.client_request(read))
+                call(node.client_request(read))
             }
         }
     }
 
-    fn status(&self) -> String {
-        status_json(self.0.check_committed_entry()).to_string()
+    fn status(&self) -> Result<String, Failure> {
+        Ok(status_json(self.node()?.check_committed_entry()).to_string())
     }
 }
 

@@ -1,13 +1,15 @@
-//! The queue through which the threads of nodes reach Python without the GIL. One Python thread
-//! empties it (`kontiki_raft._runtime`).
+//! The two queues through which the threads of nodes reach Python without the GIL. Each has its own
+//! Python thread (`kontiki_raft._runtime`), so that a slow log handler delays no task.
 
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::io::{self, Write};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use log::{Level, LevelFilter};
 use pyo3::prelude::*;
+
+use crate::errors::{Failure, duration};
+use crate::process::PerProcess;
 
 /// Maximum number of log lines in the queue. Further ones are counted and dropped.
 const MAX_LINES: usize = 10_000;
@@ -20,15 +22,17 @@ const LEVELS: [(Level, u8); 5] = [
     (Level::Error, 40),
 ];
 
-enum Notice {
-    /// The task with this token can continue.
-    Ready(u64),
-    Line(u8, String),
-}
+type Queue<T> = (Sender<T>, Receiver<T>);
+/// A level of `logging`, and a text.
+type Line = (u8, String);
 
-static QUEUE: LazyLock<(Sender<Notice>, Receiver<Notice>)> = LazyLock::new(unbounded);
+/// The tokens of the tasks that can continue.
+static TOKENS: PerProcess<Queue<u64>> = PerProcess::new(unbounded);
+/// `None` only wakes the thread.
+static LINES: PerProcess<Queue<Option<Line>>> = PerProcess::new(unbounded);
 /// The number of log lines since the queue was last emptied.
-static LINES: AtomicUsize = AtomicUsize::new(0);
+static LINE_COUNT: PerProcess<AtomicUsize> = PerProcess::new(AtomicUsize::default);
+static IS_EXITING: PerProcess<AtomicBool> = PerProcess::new(AtomicBool::default);
 
 struct Logger;
 
@@ -39,9 +43,9 @@ impl log::Log for Logger {
 
     fn log(&self, record: &log::Record<'_>) {
         if let Some((_, number)) = LEVELS.iter().find(|(level, _)| *level == record.level())
-            && LINES.fetch_add(1, Ordering::Relaxed) < MAX_LINES
+            && LINE_COUNT.get().fetch_add(1, Ordering::Relaxed) < MAX_LINES
         {
-            let _ = QUEUE.0.send(Notice::Line(*number, record.args().to_string()));
+            let _ = LINES.get().0.send(Some((*number, record.args().to_string())));
         }
     }
 
@@ -56,24 +60,47 @@ pub fn set_log_level(lowest: i64) {
     log::set_max_level(level.map_or(LevelFilter::Off, |(level, _)| level.to_level_filter()));
 }
 
-#[pyfunction]
-pub fn notify(token: u64) {
-    let _ = QUEUE.0.send(Notice::Ready(token));
+/// Logs a warning that must not be lost during the exit.
+pub fn warn(text: &str) {
+    match IS_EXITING.get().load(Ordering::SeqCst) {
+        true => _ = io::stderr().write_all(format!("kontiki: {text}\n").as_bytes()),
+        false => log::warn!("{text}"),
+    }
 }
 
-/// Waits for notices. Returns the tokens of the tasks that can continue, and the log lines.
+/// Sends later warnings to standard error, because `logging` is about to end.
 #[pyfunction]
-pub fn take_notices(py: Python<'_>, milliseconds: u64) -> (Vec<u64>, Vec<(u8, String)>) {
-    let first = py.detach(|| QUEUE.1.recv_timeout(Duration::from_millis(milliseconds)));
-    let (mut tokens, mut lines) = (Vec::new(), Vec::new());
-    for notice in first.into_iter().chain(QUEUE.1.try_iter().take(QUEUE.1.len())) {
-        match notice {
-            Notice::Ready(token) => tokens.push(token),
-            Notice::Line(level, text) => lines.push((level, text)),
-        }
-    }
-    if let dropped @ 1.. = LINES.swap(0, Ordering::Relaxed).saturating_sub(MAX_LINES) {
+pub fn begin_exit() {
+    IS_EXITING.get().store(true, Ordering::SeqCst);
+}
+
+pub fn wake_task(token: u64) {
+    let _ = TOKENS.get().0.send(token);
+}
+
+/// Blocks until tasks can continue, and returns their tokens.
+#[pyfunction]
+pub fn take_tokens(py: Python<'_>) -> Vec<u64> {
+    let (_, queue) = TOKENS.get();
+    let first = py.detach(|| queue.recv());
+    first.into_iter().chain(queue.try_iter().take(queue.len())).collect()
+}
+
+/// Waits for up to this time, and returns the log lines.
+#[pyfunction]
+pub fn take_lines(py: Python<'_>, seconds: f64) -> Result<Vec<Line>, Failure> {
+    let ((_, queue), limit) = (LINES.get(), duration(seconds)?);
+    let first = py.detach(|| queue.recv_timeout(limit));
+    let mut lines =
+        Vec::from_iter(first.into_iter().chain(queue.try_iter().take(queue.len())).flatten());
+    if let dropped @ 1.. = LINE_COUNT.get().swap(0, Ordering::Relaxed).saturating_sub(MAX_LINES) {
         lines.push((30, format!("{dropped} log lines were dropped, because Python was busy")));
     }
-    (tokens, lines)
+    Ok(lines)
+}
+
+/// Lets `take_lines` return at once.
+#[pyfunction]
+pub fn interrupt_lines() {
+    let _ = LINES.get().0.send(None);
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use pyo3::prelude::*;
 
-/// The commands of a class (`Driver.signatures` in `kontiki_raft.replicated`).
+/// The commands of a class (`Driver.signatures` in `kontiki_raft._driver`).
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub struct Signatures {

@@ -1,18 +1,19 @@
-//! Maps, counters, queues and locks.
+//! Maps, counters, queues, locks and transactions.
 
-use std::sync::Arc;
-
-use kontiki::shared::{Changes, Job, LockGuard, Map, Operation, SharedClient, Versioned};
-use parking_lot::Mutex;
+use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Structure, Versioned};
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
 use crate::call::{Call, Output};
+use crate::claim::{Claim, Held};
 use crate::errors::{Failure, duration};
 use crate::node::Node;
+use crate::process::Local;
 use crate::remote::{KeepOpen, Remote};
 
-fn call<T: Send + 'static>(
+type Sent = Result<Call, Failure>;
+
+pub fn call<T: Send + 'static>(
     client: &KeepOpen,
     operation: Operation<T>,
     output: impl FnOnce(T) -> Output + Send + 'static,
@@ -20,8 +21,12 @@ fn call<T: Send + 'static>(
     Call::new(async move { Ok(output(operation.await?)) }).keeping(client)
 }
 
-fn text(value: impl Into<Value>) -> Output {
+pub fn text(value: impl Into<Value>) -> Output {
     Output::Json(value.into().to_string())
+}
+
+fn value(json: &str) -> Result<Value, Failure> {
+    Ok(serde_json::from_str(json)?)
 }
 
 fn versioned(found: Versioned<Value>) -> Value {
@@ -33,50 +38,129 @@ fn changes(changes: Changes<Value>) -> Output {
     text(json!([changes.version, changes.is_complete, Value::from_iter(changed), changes.removed]))
 }
 
+fn owner(it: Owner) -> Value {
+    json!([it.token, it.member, it.label, it.json])
+}
+
+fn structure(it: Structure) -> Value {
+    json!({
+        "kind": it.kind, "name": it.name, "size": it.size, "delayed": it.delayed,
+        "set_aside": it.set_aside, "owner_count": it.owner_count, "waiter_count": it.waiter_count,
+        "lock_delay": it.lock_delay.map(|it| json!([it.length_ms as f64 / 1000.0, it.token])),
+        "owners": Vec::from_iter(it.owners.into_iter().map(owner)), "waiters": it.waiters,
+    })
+}
+
+/// The fields of `_Step` in `kontiki_raft.transaction`.
+#[derive(FromPyObject)]
+struct Step {
+    kind: String,
+    name: String,
+    key: String,
+    json: String,
+    number: i64,
+    seconds: Option<f64>,
+}
+
 #[pyclass(frozen)]
-pub struct Structures(SharedClient, KeepOpen);
+pub struct Structures {
+    client: Local<SharedClient>,
+    keep_open: KeepOpen,
+    #[pyo3(get)]
+    has_timeout: bool,
+}
 
 impl Structures {
+    fn client(&self) -> Result<&SharedClient, Failure> {
+        self.client.get()
+    }
+
     fn map(&self, name: &str, ttl: Option<f64>) -> Result<Map<Value>, Failure> {
-        let map = self.0.map(name);
+        let map = self.client()?.map(name);
         Ok(ttl.map(duration).transpose()?.map_or_else(|| map.clone(), |ttl| map.expiring(ttl)))
     }
+
+    fn lock(&self, name: &str, published: Option<&str>) -> Result<Lock, Failure> {
+        let lock = self.client()?.lock(name);
+        Ok(published
+            .map(value)
+            .transpose()?
+            .map_or_else(|| lock.clone(), |it| lock.publishing(&it)))
+    }
+
+    fn read<T: Into<Value> + Send + 'static>(&self, operation: Operation<T>) -> Sent {
+        Ok(call(&self.keep_open, operation, text))
+    }
+
+    /// `method` names the command in a warning.
+    fn write<T: Into<Value> + Send + 'static>(&self, method: &str, write: Operation<T>) -> Sent {
+        Ok(self.read(write)?.of_command(method))
+    }
+
+    fn claim<T: Send + 'static>(&self, wait: Operation<T>, held: fn(T) -> Option<Held>) -> Sent {
+        let client = self.keep_open.clone();
+        let output = move |it| held(it).map_or(text(()), |held| Claim::output(held, client));
+        Ok(call(&self.keep_open, wait, output))
+    }
+}
+
+#[derive(FromPyObject)]
+enum Cluster<'py> {
+    Node(Bound<'py, Node>),
+    Remote(Bound<'py, Remote>),
 }
 
 #[pymethods]
 impl Structures {
-    #[staticmethod]
-    fn of_node(node: &Node) -> Structures {
-        Structures(SharedClient::new(&node.0), KeepOpen::default())
+    #[new]
+    fn new(
+        cluster: Cluster<'_>,
+        lease: Option<f64>,
+        timeout: Option<f64>,
+        has_lock_delay: bool,
+        label: Option<String>,
+    ) -> Result<Structures, Failure> {
+        let (mut client, keep_open) = match cluster {
+            Cluster::Node(node) => (SharedClient::new(node.get().node()?), KeepOpen::default()),
+            Cluster::Remote(remote) => {
+                (SharedClient::remote(remote.get().client()?), remote.get().keep_open.clone())
+            }
+        };
+        if let Some(seconds) = lease {
+            client = client.lease(duration(seconds)?);
+        }
+        if let Some(seconds) = timeout {
+            client = client.within(duration(seconds)?);
+        }
+        if !has_lock_delay {
+            client = client.without_lock_delay();
+        }
+        if let Some(label) = label {
+            client = client.label(label);
+        }
+        Ok(Structures { client: Local::new(client), keep_open, has_timeout: timeout.is_some() })
     }
 
-    #[staticmethod]
-    fn of_remote(remote: &Remote) -> Structures {
-        Structures(SharedClient::remote(&remote.0), remote.1.clone())
+    fn lease_time(&self) -> Result<Option<f64>, Failure> {
+        Ok(self.client()?.lease_time().map(|it| it.as_secs_f64()))
     }
 
-    fn lease(&self, seconds: f64) -> Result<Structures, Failure> {
-        Ok(Structures(self.0.lease(duration(seconds)?), self.1.clone()))
+    fn flush(&self, seconds: Option<f64>) -> Sent {
+        let (client, limit) = (self.client()?, seconds.map(duration).transpose()?);
+        self.read(limit.map_or_else(|| client.flush(), |it| client.within(it).flush()))
     }
 
-    fn within(&self, seconds: f64) -> Result<Structures, Failure> {
-        Ok(Structures(self.0.within(duration(seconds)?), self.1.clone()))
+    fn list(&self) -> Sent {
+        let output = |all: Vec<_>| text(Value::from_iter(all.into_iter().map(structure)));
+        Ok(call(&self.keep_open, self.client()?.list(), output))
     }
 
-    fn without_lock_delay(&self) -> Structures {
-        Structures(self.0.without_lock_delay(), self.1.clone())
+    fn get(&self, name: &str, key: &str) -> Sent {
+        Ok(call(&self.keep_open, self.map(name, None)?.get(key), |it| text(it.map(versioned))))
     }
 
-    fn flush(&self) -> Call {
-        call(&self.1, self.0.flush(), text)
-    }
-
-    fn get(&self, name: &str, key: &str) -> Call {
-        call(&self.1, self.0.map(name).get(key), |found| text(found.map(versioned)))
-    }
-
-    fn put(&self, name: &str, key: &str, value: &str, ttl: Option<f64>) -> Result<Call, Failure> {
-        Ok(call(&self.1, self.map(name, ttl)?.put(key, &serde_json::from_str(value)?), text))
+    fn put(&self, name: &str, key: &str, json: &str, ttl: Option<f64>) -> Sent {
+        self.write("put", self.map(name, ttl)?.put(key, &value(json)?))
     }
 
     fn compare_and_set(
@@ -84,136 +168,119 @@ impl Structures {
         name: &str,
         key: &str,
         version: Option<u64>,
-        value: &str,
+        json: &str,
         ttl: Option<f64>,
-    ) -> Result<Call, Failure> {
-        let value = serde_json::from_str(value)?;
-        Ok(call(&self.1, self.map(name, ttl)?.compare_and_set(key, version, &value), text))
+    ) -> Sent {
+        let write = self.map(name, ttl)?.compare_and_set(key, version, &value(json)?);
+        self.write("compare_and_set", write)
     }
 
-    fn remove(&self, name: &str, key: &str, version: Option<u64>) -> Call {
-        let map = self.0.map::<Value>(name);
-        call(
-            &self.1,
-            version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it)),
-            text,
-        )
+    fn remove(&self, name: &str, key: &str, version: Option<u64>) -> Sent {
+        let map = self.map(name, None)?;
+        let write = version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it));
+        self.write("remove", write)
     }
 
-    fn changes_since(&self, name: &str, version: u64, key: Option<&str>) -> Call {
-        match key {
-            Some(key) => call(&self.1, self.0.map(name).key_changes_since(key, version), changes),
-            None => call(&self.1, self.0.map(name).changes_since(version), changes),
+    fn hold(&self, name: &str, key: &str, json: &str) -> Sent {
+        self.claim(self.map(name, None)?.hold(key, &value(json)?), |key| Some(Held::Key(key)))
+    }
+
+    fn count_keys(&self, name: &str, prefix: &str) -> Sent {
+        self.read(self.map(name, None)?.prefix(prefix).len())
+    }
+
+    fn changes_since(&self, name: &str, prefix: &str, version: u64) -> Sent {
+        let watch = self.map(name, None)?.prefix(prefix).changes_since(version);
+        Ok(call(&self.keep_open, watch, changes))
+    }
+
+    fn key_changes_since(&self, name: &str, key: &str, version: u64) -> Sent {
+        Ok(call(&self.keep_open, self.map(name, None)?.key_changes_since(key, version), changes))
+    }
+
+    fn add(&self, name: &str, amount: i64) -> Sent {
+        self.write("add", self.client()?.counter(name).add(amount))
+    }
+
+    fn set(&self, name: &str, number: i64) -> Sent {
+        self.write("set", self.client()?.counter(name).set(number))
+    }
+
+    fn count(&self, name: &str) -> Sent {
+        self.read(self.client()?.counter(name).get())
+    }
+
+    fn push(&self, name: &str, json: &str) -> Sent {
+        self.write("push", self.client()?.queue(name).push(&value(json)?))
+    }
+
+    fn push_after(&self, name: &str, seconds: f64, json: &str) -> Sent {
+        let push = self.client()?.queue(name).push_after(duration(seconds)?, &value(json)?);
+        self.write("push_after", push)
+    }
+
+    fn waiting(&self, name: &str) -> Sent {
+        self.read(self.client()?.queue::<Value>(name).waiting())
+    }
+
+    fn take(&self, name: &str, attempts: Option<u32>) -> Sent {
+        let queue = self.client()?.queue(name);
+        let take = attempts.map_or_else(|| queue.take(), |limit| queue.attempts(limit).take());
+        self.claim(take, |job| Some(Held::Job(job)))
+    }
+
+    fn set_aside(&self, name: &str) -> Sent {
+        Ok(call(&self.keep_open, self.client()?.queue::<Value>(name).set_aside(), |jobs| {
+            text(Value::from_iter(jobs.into_iter().map(|it| json!([it.id, it.attempts, it.json]))))
+        }))
+    }
+
+    fn retry(&self, name: &str, id: u64) -> Sent {
+        self.write("retry", self.client()?.queue::<Value>(name).retry(id))
+    }
+
+    fn discard(&self, name: &str, id: u64) -> Sent {
+        self.write("discard", self.client()?.queue::<Value>(name).discard(id))
+    }
+
+    fn acquire(&self, name: &str, published: Option<&str>) -> Sent {
+        self.claim(self.lock(name, published)?.acquire(), |guard| Some(Held::Lock(guard)))
+    }
+
+    fn try_acquire(&self, name: &str, published: Option<&str>) -> Sent {
+        self.claim(self.lock(name, published)?.try_acquire(), |guard| guard.map(Held::Lock))
+    }
+
+    fn owner(&self, name: &str) -> Sent {
+        Ok(call(&self.keep_open, self.lock(name, None)?.owner(), |it| text(it.map(owner))))
+    }
+
+    fn break_lock(&self, name: &str, token: u64) -> Sent {
+        self.write("break_lock", self.lock(name, None)?.break_lock(token))
+    }
+
+    /// Sends a transaction. Each claim has a flag that finishes its job.
+    fn commit(&self, claims: Vec<(Claim, bool)>, steps: Vec<Step>) -> Sent {
+        let client = self.client()?;
+        let mut all = client.transaction();
+        for (claim, is_done) in claims {
+            all = claim.add_to(all, is_done)?;
         }
-    }
-
-    fn add(&self, name: &str, amount: i64) -> Call {
-        call(&self.1, self.0.counter(name).add(amount), text)
-    }
-
-    fn count(&self, name: &str) -> Call {
-        call(&self.1, self.0.counter(name).get(), text)
-    }
-
-    fn push(&self, name: &str, job: &str) -> Result<Call, Failure> {
-        Ok(call(&self.1, self.0.queue::<Value>(name).push(&serde_json::from_str(job)?), text))
-    }
-
-    fn waiting(&self, name: &str) -> Call {
-        call(&self.1, self.0.queue::<Value>(name).waiting(), text)
-    }
-
-    fn take(&self, name: &str) -> Call {
-        let client = self.1.clone();
-        call(&self.1, self.0.queue(name).take(), |job: Job<Value>| {
-            Claim::output(job.token(), Value::to_string(&job), Held::Job(job), client)
-        })
-    }
-
-    fn acquire(&self, name: &str) -> Call {
-        let client = self.1.clone();
-        call(&self.1, self.0.lock(name).acquire(), |guard| Claim::of_guard(guard, client))
-    }
-
-    fn try_acquire(&self, name: &str) -> Call {
-        let client = self.1.clone();
-        call(&self.1, self.0.lock(name).try_acquire(), |guard| {
-            guard.map_or(text(()), |guard| Claim::of_guard(guard, client))
-        })
-    }
-
-    fn owner(&self, name: &str) -> Call {
-        call(&self.1, self.0.lock(name).owner(), |owner| {
-            text(owner.map(|it| json!([it.token, it.member])))
-        })
-    }
-}
-
-enum Held {
-    Lock(LockGuard),
-    Job(Job<Value>),
-}
-
-/// A lock or a job that this process holds.
-#[pyclass(frozen)]
-#[derive(Clone)]
-pub struct Claim {
-    #[pyo3(get)]
-    token: u64,
-    /// The job as JSON text.
-    #[pyo3(get)]
-    job: String,
-    held: Arc<Mutex<Option<(Held, KeepOpen)>>>,
-}
-
-impl Claim {
-    fn output(token: u64, job: String, held: Held, client: KeepOpen) -> Output {
-        Output::Claim(Claim { token, job, held: Arc::new(Mutex::new(Some((held, client)))) })
-    }
-
-    fn of_guard(guard: LockGuard, client: KeepOpen) -> Output {
-        Claim::output(guard.token(), String::new(), Held::Lock(guard), client)
-    }
-}
-
-#[pymethods]
-impl Claim {
-    fn lost(&self) -> Call {
-        match &*self.held.lock() {
-            Some((Held::Lock(guard), client)) => call(client, guard.lost(), text),
-            Some((Held::Job(job), client)) => call(client, job.lost(), text),
-            None => Call::new(async { Ok(text(())) }),
+        for Step { kind, name, key, json, number, seconds } in steps {
+            all = match kind.as_str() {
+                "if_version" => all.if_version(&self.map(&name, None)?, &key, number as u64),
+                "put" => all.put(&self.map(&name, seconds)?, &key, &value(&json)?),
+                "remove" => all.remove(&self.map(&name, None)?, &key),
+                "add" => all.add(&client.counter(name), number),
+                "set" => all.set(&client.counter(name), number),
+                "push" => {
+                    let delay = duration(seconds.unwrap_or_default())?;
+                    all.push_after(&client.queue(name), delay, &value(&json)?)
+                }
+                _ => return Err(Failure::new("invalid", format!("unknown kind of step: {kind}"))),
+            };
         }
-    }
-
-    /// Releases the lock, or reports the job as done.
-    fn finish(&self) -> Result<Call, Failure> {
-        let has_ended = || {
-            let text = "this process has already released the lock or ended the job, with an \
-                        earlier call or at the end of its with block";
-            Failure::new("lost", text)
-        };
-        match self.held.lock().take().ok_or_else(has_ended)? {
-            (Held::Lock(guard), client) => Ok(call(&client, guard.release(), text)),
-            (Held::Job(job), client) => Ok(call(&client, job.done(), text)),
-        }
-    }
-
-    /// Releases the lock, or returns the job to its queue, without waiting.
-    fn abandon(&self) {
-        self.held.lock().take();
-    }
-
-    fn is_held(&self) -> bool {
-        match &*self.held.lock() {
-            Some((Held::Lock(guard), _)) => guard.is_held(),
-            Some((Held::Job(job), _)) => job.is_held(),
-            None => false,
-        }
-    }
-
-    /// Returns whether `finish` or `abandon` was called.
-    fn has_ended(&self) -> bool {
-        self.held.lock().is_none()
+        let commit = call(&self.keep_open, all.commit(), |it| text(json!([it.versions, it.sums])));
+        Ok(commit.of_command("commit"))
     }
 }

@@ -1,0 +1,88 @@
+"""What locks, jobs and held keys have in common."""
+
+import contextlib
+import json
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Generic, TypeVar
+
+from . import _native, _runtime
+from .endless import Endless
+from .errors import Forked, Lost, RequestError
+from .pending import Pending
+
+C = TypeVar("C", bound="_Claim")
+
+
+class _Claim:
+    """`with` ends the claim, and raises `Lost` if it was lost. An exception gives it up."""
+
+    def __init__(self, claim: _native.Claim) -> None:
+        self._claim = claim
+        self.token: int = claim.token
+        # Names a claim of an endless loop, which must not end with the outage of this claim.
+        self._name_in_loop: str | None = None
+
+    def is_held(self) -> bool:
+        """Returns whether this process may still rely on it. Never blocks. A loss is final."""
+        return self._claim.is_held()
+
+    def lost(self) -> Pending[None]:
+        """Ends when `is_held` becomes false. Stop the work then."""
+        return Pending(self._claim.lost(), json.loads)
+
+    def _finish(self) -> Pending[None]:
+        return Pending(self._claim.finish(), json.loads)
+
+    def __enter__(self: C) -> C:
+        return self
+
+    def __exit__(self, kind: object, *exception: object) -> None:
+        if kind is None and not self._claim.has_ended():
+            with self._ending():
+                self._finish().wait()
+        self._claim.abandon()
+
+    async def __aenter__(self: C) -> C:
+        return self
+
+    async def __aexit__(self, kind: object, *exception: object) -> None:
+        if kind is None and not self._claim.has_ended():
+            with self._ending():
+                await self._finish()
+        self._claim.abandon()
+
+    @contextlib.contextmanager
+    def _ending(self) -> Iterator[None]:
+        try:
+            yield
+        except RequestError as error:
+            if self._name_in_loop is None or not (error.is_outage or isinstance(error, Lost)):
+                raise
+            _runtime.logger.warning("the end of %s is unconfirmed: %s", self._name_in_loop, error)
+
+
+class Terms(Generic[C]):
+    """For `for` and `async for`. Each round owns a guard, which ends with the round or the loop."""
+
+    def __init__(self, acquire: Callable[[], Pending[C]], what: str, has_timeout: bool) -> None:
+        self._guards = Endless(acquire, what, has_timeout)
+        self._name = None if has_timeout else what
+
+    def __iter__(self) -> Iterator[C]:
+        for guard in self._guards:
+            with self._round(guard):
+                yield guard
+
+    async def __aiter__(self) -> AsyncIterator[C]:
+        async for guard in self._guards:
+            with self._round(guard):
+                yield guard
+
+    @contextlib.contextmanager
+    def _round(self, guard: C) -> Iterator[None]:
+        guard._name_in_loop = self._name
+        try:
+            yield
+        finally:
+            with contextlib.suppress(Forked):
+                guard._claim.abandon()

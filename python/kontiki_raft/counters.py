@@ -1,0 +1,24 @@
+"""Counters."""
+
+import json
+
+from . import _native
+from .pending import Pending
+
+
+class Counter:
+    """A number of 64 bits, which starts at 0."""
+
+    def __init__(self, client: _native.Structures, name: str) -> None:
+        self._client = client
+        self.name = name
+
+    def add(self, amount: int = 1) -> Pending[int]:
+        """Returns the new value."""
+        return Pending(self._client.add(self.name, amount), json.loads)
+
+    def set(self, value: int) -> Pending[None]:
+        return Pending(self._client.set(self.name, value), json.loads)
+
+    def get(self) -> Pending[int]:
+        return Pending(self._client.count(self.name), json.loads)

@@ -1,0 +1,69 @@
+"""Loops that continue after an outage."""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from ._runtime import logger
+from .errors import RequestError
+from .pending import Pending
+
+T = TypeVar("T")
+
+# The pause before the next attempt, because `Busy` is raised at once.
+_PAUSE_SECONDS = 0.2
+# Minimum time between two warnings of one loop.
+_WARNING_SECONDS = 10.0
+
+
+class Endless(Generic[T]):
+    """An iterator for `for` and `async for`. It logs an outage of the cluster, and continues.
+
+    It raises the error instead if its client has a timeout. It always raises after its node has
+    stopped, or its remote client was closed.
+    """
+
+    def __init__(self, start: Callable[[], Pending[T]], what: str, has_timeout: bool) -> None:
+        self._start: Callable[[], Pending[T]] | None = start
+        self._what = what
+        self._has_timeout = has_timeout
+        self._warn_at = 0.0
+
+    def __iter__(self) -> "Endless[T]":
+        return self
+
+    def __next__(self) -> T:
+        while self._start is not None:
+            try:
+                return self._start().wait()
+            except RequestError as error:
+                if not self._continues_after(error):
+                    raise
+            time.sleep(_PAUSE_SECONDS)
+        raise StopIteration
+
+    def __aiter__(self) -> "Endless[T]":
+        return self
+
+    async def __anext__(self) -> T:
+        while self._start is not None:
+            try:
+                return await self._start()
+            except RequestError as error:
+                if not self._continues_after(error):
+                    raise
+            await asyncio.sleep(_PAUSE_SECONDS)
+        raise StopAsyncIteration
+
+    def close(self) -> None:
+        """Ends the iteration before its next wait."""
+        self._start = None
+
+    def _continues_after(self, error: RequestError) -> bool:
+        if self._has_timeout or not error.is_outage:
+            return False
+        if time.monotonic() >= self._warn_at:
+            self._warn_at = time.monotonic() + _WARNING_SECONDS
+            logger.warning("still waiting for %s, in an outage: %s", self._what, error)
+        return True

@@ -1,0 +1,183 @@
+"""Maps, their watches, and held keys."""
+
+import json
+from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+
+from . import _native, _runtime
+from ._native import encode
+from ._typing import V
+from .claims import Terms, _Claim
+from .endless import Endless
+from .errors import Refused
+from .pending import Pending, _PendingClaim
+
+if TYPE_CHECKING:
+
+    class Versioned(NamedTuple, Generic[V]):
+        value: V
+        version: int
+
+    class Changes(NamedTuple, Generic[V]):
+        version: int
+        is_complete: bool
+        changed: dict[str, Versioned[V]]
+        removed: list[str]
+
+        def apply_to(self, copy: MutableMapping[str, V]) -> int: ...
+
+else:  # Python 3.10 has no generic named tuples
+
+    class Versioned(NamedTuple):
+        value: Any
+        version: int
+
+    class Changes(NamedTuple):
+        """If `is_complete`, `changed` is the whole map, and replaces a copy."""
+
+        version: int
+        is_complete: bool
+        changed: dict[str, Versioned]
+        removed: list[str]
+
+        def apply_to(self, copy: MutableMapping[str, Any]) -> int:
+            """Updates a copy of the map, and returns its new version."""
+            for key in copy.keys() - self.changed.keys() if self.is_complete else self.removed:
+                copy.pop(key, None)
+            copy.update({key: found.value for key, found in self.changed.items()})
+            return self.version
+
+
+class HeldKey(_Claim):
+    """A key that exists until `release`, the end of its `with` block, or that of its process."""
+
+    def __init__(self, claim: _native.Claim) -> None:
+        super().__init__(claim)
+        _runtime.current().keep(claim)
+
+    def release(self) -> Pending[None]:
+        return self._finish()
+
+
+class Prefix(Mapping[str, V]):
+    """The keys of a map that start with a text, with their whole names.
+
+    The operations of a mapping block. The methods that return a `Pending` do not.
+    """
+
+    def __init__(self, client: _native.Structures, name: str, prefix: str) -> None:
+        self._client = client
+        self.name = name
+        self._prefix = prefix
+
+    def read(self, key: str) -> Pending[Versioned[V] | None]:
+        call = self._client.get(self.name, key)
+        return Pending(call, _versioned if key.startswith(self._prefix) else lambda _: None)
+
+    def count(self) -> Pending[int]:
+        """Returns the number of keys, without reading them."""
+        return Pending(self._client.count_keys(self.name, self._prefix), json.loads)
+
+    def changes_since(self, version: int, key: str | None = None) -> Pending[Changes[V]]:
+        """Waits for changes of all keys or one key. Version 0 returns everything at once."""
+        return Pending(self._watch(version, key), _changes)
+
+    def _watch(self, version: int, key: str | None) -> _native.Call:
+        if key is None:
+            return self._client.changes_since(self.name, self._prefix, version)
+        return self._client.key_changes_since(self.name, key, version)
+
+    def watch(self, version: int = 0, key: str | None = None) -> Endless[Changes[V]]:
+        """Returns the changes without end, for `for` or `async for`."""
+
+        def advance(text: str) -> Changes[V]:
+            nonlocal version
+            changes = _changes(text)
+            version = changes.version
+            return changes
+
+        what, has_timeout = f"changes of the map {self.name!r}", self._client.has_timeout
+        return Endless(lambda: Pending(self._watch(version, key), advance), what, has_timeout)
+
+    def copy(self) -> dict[str, V]:
+        """Returns all keys at one version."""
+        return {key: found.value for key, found in self.changes_since(0).wait().changed.items()}
+
+    def items(self) -> ItemsView[str, V]:
+        return self.copy().items()
+
+    def values(self) -> ValuesView[V]:
+        return self.copy().values()
+
+    def __getitem__(self, key: str) -> V:
+        found = self.read(key).wait()
+        if found is None:
+            raise KeyError(key)
+        return found.value
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+    def __len__(self) -> int:
+        try:
+            return self.count().wait()
+        except Refused:  # a node of release 0.1.0 cannot count
+            return len(self.copy())
+
+
+class Map(Prefix[V], MutableMapping[str, V]):
+    """A mapping whose operations block. The methods that return a `Pending` do not.
+
+    Values are copies. Iteration reads the whole map. `pop`, `setdefault` and `update` take several
+    steps, so use `compare_and_set` or a transaction if other clients write the same key.
+    """
+
+    def __init__(self, client: _native.Structures, name: str, ttl: float | None) -> None:
+        super().__init__(client, name, "")
+        self._ttl = ttl
+
+    def prefix(self, prefix: str) -> Prefix[V]:
+        """Returns the keys that start with a text, to read and to watch them."""
+        return Prefix(self._client, self.name, prefix)
+
+    def put(self, key: str, value: V) -> Pending[int]:
+        """Returns the new version."""
+        call = self._client.put(self.name, key, encode(value, "value"), self._ttl)
+        return Pending(call, json.loads)
+
+    def compare_and_set(self, key: str, version: int | None, value: V) -> Pending[int | None]:
+        """Writes if the key has this version, or is absent for `None`. Returns the new version."""
+        text = encode(value, "value")
+        call = self._client.compare_and_set(self.name, key, version, text, self._ttl)
+        return Pending(call, json.loads)
+
+    def remove(self, key: str, version: int | None = None) -> Pending[bool]:
+        """Removes the key, if it has this version. Returns whether it did."""
+        return Pending(self._client.remove(self.name, key, version), json.loads)
+
+    def hold(self, key: str, value: V) -> Pending[HeldKey]:
+        """Sets a key that ends with its guard or its process. A long outage ends it, too."""
+        call = self._client.hold(self.name, key, encode(value, "value"))
+        return _PendingClaim(call, HeldKey, self._client, f"the key {key!r}")
+
+    def keep_holding(self, key: str, value: V) -> Terms[HeldKey]:
+        """Holds the key for each round of a loop, without end. This suits a registry."""
+        return Terms(lambda: self.hold(key, value), f"the key {key!r}", self._client.has_timeout)
+
+    def __setitem__(self, key: str, value: V) -> None:
+        self.put(key, value).wait()
+
+    def __delitem__(self, key: str) -> None:
+        if not self.remove(key).wait():
+            raise KeyError(key)
+
+
+def _versioned(text: str) -> Versioned[Any] | None:
+    found = json.loads(text)
+    return Versioned(*found) if found else None
+
+
+def _changes(text: str) -> Changes[Any]:
+    version, is_complete, changed, removed = json.loads(text)
+    changed = {key: Versioned(*found) for key, found in changed.items()}
+    return Changes(version, is_complete, changed, removed)

@@ -1,0 +1,95 @@
+"""Queues of jobs."""
+
+import json
+from dataclasses import dataclass
+from typing import Any, Generic
+
+from . import _native
+from ._native import encode
+from ._typing import V
+from .claims import _Claim
+from .endless import Endless
+from .pending import Pending, _PendingClaim
+
+
+class Job(_Claim, Generic[V]):
+    """A job returns to its queue unless it is done. `attempt` is 1 at first."""
+
+    def __init__(self, claim: _native.Claim) -> None:
+        super().__init__(claim)
+        self.value: V = json.loads(claim.job)
+        self.attempt: int = claim.attempt
+
+    def done(self) -> Pending[None]:
+        return self._finish()
+
+
+@dataclass(frozen=True)
+class SetAsideJob:
+    """A job that has failed its last attempt. Its value may have a wrong type."""
+
+    id: int
+    attempts: int
+    value: Any
+
+
+class Queue(Generic[V]):
+    """`for` and `async for` take jobs without end, also after an outage.
+
+    In such a loop, `with job` logs that its job was lost, instead of raising `Lost`.
+    """
+
+    def __init__(self, client: _native.Structures, name: str, attempts: int | None) -> None:
+        if attempts is not None and not 1 <= attempts < 2**32:
+            raise ValueError(f"attempts must be from 1 to {2**32 - 1}, not {attempts}")
+        self._client = client
+        self.name = name
+        self._attempts = attempts
+        self._what = f"a job of the queue {name!r}"
+
+    def push(self, job: V) -> Pending[None]:
+        return Pending(self._client.push(self.name, encode(job, "job")), json.loads)
+
+    def push_after(self, seconds: float, job: V) -> Pending[None]:
+        """Stores the job at once, and appends it after this time."""
+        return Pending(self._client.push_after(self.name, seconds, encode(job, "job")), json.loads)
+
+    def take(self) -> Pending[Job[V]]:
+        return self._take(None)
+
+    def _take(self, name_in_loop: str | None) -> Pending[Job[V]]:
+        def convert(claim: _native.Claim) -> Job[V]:
+            job: Job[V] = Job(claim)
+            job._name_in_loop = name_in_loop
+            return job
+
+        call = self._client.take(self.name, self._attempts)
+        return _PendingClaim(call, convert, self._client, self._what)
+
+    def waiting(self) -> Pending[int]:
+        """Returns the number of jobs that wait for a worker or for the end of a delay."""
+        return Pending(self._client.waiting(self.name), json.loads)
+
+    def set_aside(self) -> Pending[list[SetAsideJob]]:
+        """Returns the jobs that have failed their last attempt."""
+        return Pending(self._client.set_aside(self.name), _set_aside)
+
+    def retry(self, id: int) -> Pending[bool]:
+        """Appends a job that was set aside. The result is false if there is no such job."""
+        return Pending(self._client.retry(self.name, id), json.loads)
+
+    def discard(self, id: int) -> Pending[bool]:
+        """Removes a job that was set aside. The result is false if there is no such job."""
+        return Pending(self._client.discard(self.name, id), json.loads)
+
+    def __iter__(self) -> Endless[Job[V]]:
+        has_timeout = self._client.has_timeout
+        name_in_loop = None if has_timeout else self._what
+        return Endless(lambda: self._take(name_in_loop), self._what, has_timeout)
+
+    def __aiter__(self) -> Endless[Job[V]]:
+        return self.__iter__()
+
+
+def _set_aside(text: str) -> list[SetAsideJob]:
+    return [SetAsideJob(id, attempts, json.loads(job)) for id, attempts, job in json.loads(text)]

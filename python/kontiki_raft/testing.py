@@ -1,0 +1,182 @@
+"""The pytest fixture `replicated`, which runs a class on three nodes and checks each call."""
+
+import contextlib
+import functools
+import json
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar, cast
+
+import pytest
+
+from ._driver import Driver
+from .client import Client, ClientOf
+from .config import Config
+from .node import RaftNode
+from .pending import Pending
+from .replicated import Replicated
+
+S = TypeVar("S", bound=Replicated)
+
+_NAMES = ["node0", "node1", "node2"]
+# The time for each request, and for the other nodes to follow. A test may run on a busy host.
+_SECONDS = 30
+
+
+class _Checks:
+    """What the nodes of one cluster have seen."""
+
+    def __init__(self) -> None:
+        self.problems: list[str] = []
+        self.are_reported = False
+        # The saved state of the first node that has applied each index.
+        self.snapshots: dict[int, bytes] = {}
+
+    def report(self) -> None:
+        __tracebackhide__ = True
+        if self.problems:
+            self.are_reported = True
+            raise AssertionError(self.problems[0])
+
+
+class _CheckingDriver(Driver):
+    def __init__(self, create: Callable[[], object], checks: _Checks, restarts: bool) -> None:
+        super().__init__(create)
+        self._calls = None  # these checks replace the early ones
+        self._create, self._checks, self._restarts = create, checks, restarts
+
+    def apply(self, call: str, index: int, term: int) -> str:
+        outcome = super().apply(call, index, term)
+        with self._step(call) as name:
+            own = self.snapshot()
+            other = self._checks.snapshots.setdefault(index, own)
+            if not self._are_equal(own, other):
+                self._checks.problems.append(
+                    f"after {name}, the nodes have different states. A command must not use the "
+                    "clock, random numbers or other data of its process, and a snapshot must "
+                    f"contain the whole state.\n{_difference(own, other)}"
+                )
+            if self._restarts:
+                self._state = self._restored(own)
+        return outcome
+
+    def answer(self, call: str) -> str:
+        before = None
+        with self._step(call):
+            before = self.snapshot()
+        outcome = super().answer(call)
+        with self._step(call) as name:
+            after = self.snapshot()
+            if before is not None and not self._are_equal(before, after):
+                problem = f"the query {name} has changed the state; make it a @command"
+                self._checks.problems.append(f"{problem}.\n{_difference(before, after)}")
+        return outcome
+
+    @contextlib.contextmanager
+    def _step(self, call: str) -> Iterator[str]:
+        name = f"{type(self._state).__name__}.{json.loads(call)[0]}"
+        try:
+            yield name
+        except Exception as error:
+            problem = f"after {name}, the state cannot be saved and restored: {error}"
+            self._checks.problems.append(problem)
+
+    def _restored(self, snapshot: bytes) -> Replicated:
+        state = self._new_state(self._create)
+        state.restore(snapshot)
+        return state
+
+    def _are_equal(self, first: bytes, second: bytes) -> bool:
+        if first == second or type(self._state).snapshot is Replicated.snapshot:
+            return first == second
+        # A format such as pickle can write one state in several ways.
+        attributes = vars(self._restored(first))
+        return bool(attributes) and attributes == vars(self._restored(second))
+
+
+def _difference(first: bytes, second: bytes) -> str:
+    pairs = enumerate(zip(first, second, strict=False))
+    position = next((at for at, (a, b) in pairs if a != b), min(len(first), len(second)))
+    start = max(0, position - 60)
+    return "\n".join(f"  at byte {start}: {it[start : start + 160]!r}" for it in [first, second])
+
+
+class _CheckedNode(RaftNode):
+    def __init__(self, config: Config, name: str, state: Any, checks: _Checks) -> None:
+        # The last node continues from its snapshot after each command, as after a restart.
+        self._driver_options = (checks, name == _NAMES[-1])
+        super().__init__(config, name, state)
+
+    def _driver_factory(self, state: Callable[[], object]) -> Callable[[], Driver]:
+        options = self._driver_options
+        return lambda: _CheckingDriver(state, *options)
+
+
+class _CheckedClient:
+    """Its results wait until all nodes have applied the call, and raise if a check has failed."""
+
+    def __init__(self, nodes: list[_CheckedNode], state: type[Replicated], checks: _Checks) -> None:
+        self._nodes, self._client, self._checks = nodes, Client(nodes[0], state), checks
+
+    def __getattr__(self, name: str) -> Callable[..., Pending[Any]]:
+        method = getattr(self._client, name)
+
+        def call(*args: object, **kwargs: object) -> Pending[Any]:
+            pending = method(*args, **kwargs)
+
+            def convert(output: tuple[int, int, str]) -> Any:
+                __tracebackhide__ = True
+                self._check_up_to(output[0])
+                return pending._convert(output)
+
+            return Pending(pending._call, convert)
+
+        return call
+
+    def _check_up_to(self, index: int) -> None:
+        __tracebackhide__ = True
+        end = time.monotonic() + _SECONDS
+        for node in self._nodes:
+            while (status := node.check_committed_entry()).applied_index < index:
+                if status.health == "failed" or time.monotonic() > end:
+                    reason = status.details["health"]["message"]
+                    raise AssertionError(f"{status.node} does not apply the command: {reason}")
+                time.sleep(0.001)
+        self._checks.report()
+
+    def _finish(self) -> None:
+        """Checks the calls that the test has not waited for."""
+        __tracebackhide__ = True
+        first = self._nodes[0]
+        if not self._checks.are_reported and first.check_committed_entry().health != "failed":
+            first._flush(_SECONDS)()
+            self._check_up_to(first.check_committed_entry().applied_index)
+
+
+class Clusters:
+    """The value of the fixture `replicated`."""
+
+    def __init__(self, cleanup: contextlib.ExitStack) -> None:
+        self._cleanup = cleanup
+
+    def __call__(self, state: type[S], *args: object, **kwargs: object) -> ClientOf[S]:
+        """Starts three nodes with `state(*args, **kwargs)`, and returns a client.
+
+        `wait` and `await` raise `AssertionError` if the state cannot be saved, differs between the
+        nodes, or was changed by a query. The end of the test checks the remaining calls.
+        """
+        config, checks = Config.local(_NAMES).replace(request_timeout_ms=_SECONDS * 1000), _Checks()
+        create = functools.partial(state, *args, **kwargs)
+        nodes = [_CheckedNode(config, name, create, checks) for name in _NAMES]
+        for node in nodes:
+            self._cleanup.enter_context(node)
+        client = _CheckedClient(nodes, state, checks)
+        self._cleanup.callback(client._finish)
+        return cast(ClientOf[S], client)
+
+
+@pytest.fixture
+def replicated() -> Iterator[Clusters]:
+    """`replicated(Stock)` runs the class on three nodes, and returns a client that checks it."""
+    with contextlib.ExitStack() as cleanup:
+        yield Clusters(cleanup)

@@ -1,0 +1,117 @@
+"""Transactions over maps, counters and queues."""
+
+import json
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
+
+from . import _native
+from ._native import encode
+from ._typing import V
+from .counters import Counter
+from .locks import Guard
+from .maps import HeldKey, Map
+from .pending import Pending, _Reminder
+from .queues import Job, Queue
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Committed:
+    """The version that each `put` has given its key, and the sum after each `add`."""
+
+    versions: list[int]
+    sums: list[int]
+
+
+class _Step(NamedTuple):
+    kind: str
+    name: str
+    key: str = ""
+    json: str = ""
+    number: int = 0
+    seconds: float | None = None
+
+
+class Transaction:
+    """One command: the cluster checks all conditions, and then applies all effects or none.
+
+    Each step returns the transaction. `commit` sends it, and so does the end of `with` or
+    `async with`, unless the block raises an exception.
+    """
+
+    def __init__(self, client: _native.Structures) -> None:
+        self._client = client
+        self._claims: list[tuple[_native.Claim, bool]] = []
+        self._steps: list[_Step] = []
+        self._is_sent = False
+        self._reminder = _Reminder(
+            "a transaction was dropped without commit(), so it has no effect"
+        )
+
+    def if_version(self, map: Map[Any], key: str, version: int | None) -> "Transaction":
+        """The key must have this version, or be absent for `None`. Otherwise: `Conflict`."""
+        return self._with(_Step("if_version", _checked(map, Map).name, key, number=version or 0))
+
+    def if_held(self, guard: Guard | Job[Any] | HeldKey) -> "Transaction":
+        """This process must still have the lock, the job or the key. Otherwise: `Lost`."""
+        self._claims.append((_checked(guard, Guard, Job, HeldKey)._claim, False))
+        return self
+
+    def done(self, job: Job[Any]) -> "Transaction":
+        """Like `if_held`, and removes the job from its queue. So the effects happen once."""
+        self._claims.append((_checked(job, Job)._claim, True))
+        return self
+
+    def put(self, map: Map[V], key: str, value: V) -> "Transaction":
+        name = _checked(map, Map).name
+        return self._with(_Step("put", name, key, encode(value, "value"), seconds=map._ttl))
+
+    def remove(self, map: Map[Any], key: str) -> "Transaction":
+        return self._with(_Step("remove", _checked(map, Map).name, key))
+
+    def add(self, counter: Counter, amount: int = 1) -> "Transaction":
+        return self._with(_Step("add", _checked(counter, Counter).name, number=amount))
+
+    def set(self, counter: Counter, value: int) -> "Transaction":
+        return self._with(_Step("set", _checked(counter, Counter).name, number=value))
+
+    def push(self, queue: Queue[V], job: V) -> "Transaction":
+        return self.push_after(queue, 0, job)
+
+    def push_after(self, queue: Queue[V], seconds: float, job: V) -> "Transaction":
+        name = _checked(queue, Queue).name
+        return self._with(_Step("push", name, json=encode(job, "job"), seconds=seconds))
+
+    def commit(self) -> Pending[Committed]:
+        self._reminder.dismiss()
+        self._is_sent = True
+        call = self._client.commit(self._claims, self._steps)
+        return Pending(call, lambda text: Committed(*json.loads(text)))
+
+    def _with(self, step: _Step) -> "Transaction":
+        self._steps.append(step)
+        return self
+
+    def __enter__(self) -> "Transaction":
+        self._reminder.dismiss()
+        return self
+
+    def __exit__(self, kind: object, *exception: object) -> None:
+        if kind is None and not self._is_sent:
+            self.commit().wait()
+
+    async def __aenter__(self) -> "Transaction":
+        return self.__enter__()
+
+    async def __aexit__(self, kind: object, *exception: object) -> None:
+        if kind is None and not self._is_sent:
+            await self.commit()
+
+
+def _checked(item: T, *classes: type) -> T:
+    """All structures have a name, so a wrong kind would change another structure."""
+    if not isinstance(item, classes):
+        expected = " or ".join(it.__name__ for it in classes)
+        raise TypeError(f"this step needs a {expected}, not a {type(item).__name__}")
+    return item

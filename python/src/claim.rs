@@ -1,0 +1,117 @@
+//! A lock, a job or a held key that this process has.
+
+use std::sync::Arc;
+
+use kontiki::shared::{HeldKey, Job, LockGuard, Transaction};
+use parking_lot::{Mutex, MutexGuard};
+use pyo3::prelude::*;
+use serde_json::Value;
+
+use crate::call::{Call, Output};
+use crate::errors::Failure;
+use crate::process::Local;
+use crate::remote::KeepOpen;
+use crate::structures::{call, text};
+
+pub enum Held {
+    Lock(LockGuard),
+    Job(Job<Value>),
+    Key(HeldKey),
+}
+
+/// `None` after `finish` or `abandon`.
+type State = Option<(Held, KeepOpen)>;
+
+#[pyclass(frozen, from_py_object)]
+#[derive(Clone)]
+pub struct Claim {
+    #[pyo3(get)]
+    token: u64,
+    /// The job as JSON text.
+    #[pyo3(get)]
+    job: String,
+    #[pyo3(get)]
+    attempt: u32,
+    state: Arc<Local<Mutex<State>>>,
+}
+
+fn has_ended() -> Failure {
+    let text = "this process has already released the lock or the key, or ended the job, with an \
+                earlier call or at the end of its with block";
+    Failure::new("lost", text)
+}
+
+impl Claim {
+    pub fn output(held: Held, client: KeepOpen) -> Output {
+        let (token, job, attempt) = match &held {
+            Held::Lock(guard) => (guard.token(), String::new(), 0),
+            Held::Job(job) => (job.token(), Value::to_string(job), job.attempt()),
+            Held::Key(key) => (key.token(), String::new(), 0),
+        };
+        let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
+        Output::Claim(Claim { token, job, attempt, state })
+    }
+
+    fn state(&self) -> Result<MutexGuard<'_, State>, Failure> {
+        Ok(self.state.get()?.lock())
+    }
+
+    /// Makes this claim a condition. With `is_done`, the transaction also finishes its job.
+    pub fn add_to(&self, transaction: Transaction, is_done: bool) -> Result<Transaction, Failure> {
+        Ok(match &self.state()?.as_ref().ok_or_else(has_ended)?.0 {
+            Held::Job(job) if is_done => transaction.done(job),
+            Held::Job(job) => transaction.if_held(job),
+            Held::Lock(guard) => transaction.if_held(guard),
+            Held::Key(key) => transaction.if_held(key),
+        })
+    }
+}
+
+#[pymethods]
+impl Claim {
+    fn lost(&self) -> Result<Call, Failure> {
+        Ok(match &*self.state()? {
+            Some((Held::Lock(guard), client)) => call(client, guard.lost(), text),
+            Some((Held::Job(job), client)) => call(client, job.lost(), text),
+            Some((Held::Key(key), client)) => call(client, key.lost(), text),
+            None => Call::new(async { Ok(text(())) }),
+        })
+    }
+
+    /// Releases the lock or the key, or reports the job as done.
+    fn finish(&self) -> Result<Call, Failure> {
+        Ok(match self.state()?.take().ok_or_else(has_ended)? {
+            (Held::Lock(guard), client) => call(&client, guard.release(), text),
+            (Held::Job(job), client) => call(&client, job.done(), text).of_command("done"),
+            (Held::Key(key), client) => call(&client, key.release(), text),
+        })
+    }
+
+    /// Releases the lock or the key, or returns the job to its queue, without waiting.
+    fn abandon(&self) -> Result<(), Failure> {
+        self.state()?.take();
+        Ok(())
+    }
+
+    fn is_held(&self) -> Result<bool, Failure> {
+        Ok(match &*self.state()? {
+            Some((Held::Lock(guard), _)) => guard.is_held(),
+            Some((Held::Job(job), _)) => job.is_held(),
+            Some((Held::Key(key), _)) => key.is_held(),
+            None => false,
+        })
+    }
+
+    /// Returns the time for which a lock is certainly held, in seconds.
+    fn time_left(&self) -> Result<f64, Failure> {
+        Ok(match &*self.state()? {
+            Some((Held::Lock(guard), _)) => guard.time_left().as_secs_f64(),
+            _ => 0.0,
+        })
+    }
+
+    /// Returns whether `finish` or `abandon` was called.
+    fn has_ended(&self) -> Result<bool, Failure> {
+        Ok(self.state()?.is_none())
+    }
+}

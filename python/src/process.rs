@@ -1,0 +1,62 @@
+//! Separates a forked child from its parent. `fork` copies the memory, but no other thread, so the
+//! child can find any queue or lock of its parent in the middle of a change.
+
+use std::process;
+use std::ptr::null_mut;
+use std::sync::atomic::{AtomicPtr, Ordering};
+
+use crate::errors::Failure;
+
+/// A value that only the process which has created it can use. A child does not even drop it.
+pub struct Local<T> {
+    process_id: u32,
+    /// `None` only during the drop.
+    value: Option<T>,
+}
+
+impl<T> Local<T> {
+    pub fn new(value: T) -> Local<T> {
+        Local { process_id: process::id(), value: Some(value) }
+    }
+
+    pub fn get(&self) -> Result<&T, Failure> {
+        self.value.as_ref().filter(|_| self.process_id == process::id()).ok_or_else(|| {
+            let text = "this object belongs to the process from which this one was forked; create \
+                        a new node or Remote after the fork, or use the start method 'spawn'";
+            Failure::new("forked", text)
+        })
+    }
+}
+
+impl<T> Drop for Local<T> {
+    fn drop(&mut self) {
+        if self.process_id != process::id() {
+            std::mem::forget(self.value.take());
+        }
+    }
+}
+
+/// A static value that each process creates anew. It has no lock, which a child could inherit.
+pub struct PerProcess<T> {
+    current: AtomicPtr<(u32, T)>,
+    create: fn() -> T,
+}
+
+impl<T: Sync> PerProcess<T> {
+    pub const fn new(create: fn() -> T) -> PerProcess<T> {
+        PerProcess { current: AtomicPtr::new(null_mut()), create }
+    }
+
+    pub fn get(&'static self) -> &'static T {
+        let id = process::id();
+        loop {
+            let known = self.current.load(Ordering::SeqCst);
+            // SAFETY: The pointer is null, or comes from a box that is never freed or changed.
+            if let Some((_, value)) = unsafe { known.as_ref() }.filter(|it| it.0 == id) {
+                return value;
+            }
+            let new = Box::into_raw(Box::new((id, (self.create)())));
+            let _ = self.current.compare_exchange(known, new, Ordering::SeqCst, Ordering::SeqCst);
+        }
+    }
+}
