@@ -74,10 +74,9 @@ def exception_of(module: str, name: str, args: list[Any], attributes: dict[str, 
 
 def _create(cls: type[Exception], args: list[Any], attributes: dict[str, Any]) -> Exception:
     base = next(it for it in cls.__mro__ if it.__module__ == "builtins")
-    error: Exception = base.__new__(cls)  # type: ignore[call-overload]
-    if not issubclass(cls, OSError):  # its fields are among the attributes
-        with contextlib.suppress(TypeError):
-            base.__init__(error, *args)  # type: ignore[misc]
+    error: Exception = base.__new__(cls, *args)
+    with contextlib.suppress(TypeError):
+        base.__init__(error, *args)  # type: ignore[misc]
     object.__setattr__(error, "args", tuple(args))  # a dataclass may be frozen
     fields = _fields_of(cls)
     for key, value in attributes.items():

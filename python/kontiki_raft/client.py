@@ -23,39 +23,8 @@ _FOREIGN_OPTIONS = frozenset(["sync", "callback", "timeout"])
 _decode = json.JSONDecoder().raw_decode
 
 
-class Client:
-    """Has one method for each command and query of the class. Each returns a `Pending`.
-
-    Commands take effect in their order. `state` is needed unless the node was given a class. With
-    `local`, queries read this node without asking the leader. With `request_id`, a command is
-    applied once, even if it is sent again.
-    """
-
-    if TYPE_CHECKING:
-
-        @overload
-        def __new__(  # type: ignore[misc]
-            cls,
-            cluster: RaftNode | Remote,
-            state: type[S],
-            *,
-            timeout: float | None = None,
-            local: bool = False,
-            request_id: str | None = None,
-        ) -> ClientOf[S]: ...
-
-        @overload
-        def __new__(  # type: ignore[misc]
-            cls,
-            cluster: RaftNode[S],
-            state: None = None,
-            *,
-            timeout: float | None = None,
-            local: bool = False,
-            request_id: str | None = None,
-        ) -> ClientOf[S]: ...
-
-        def __new__(cls, *args: Any, **kwargs: Any) -> Any: ...
+class _Client:
+    """mypy would ignore the `__new__` of a class that also has this `__init__`."""
 
     def __init__(
         self,
@@ -89,6 +58,41 @@ class Client:
 
         vars(self)[name] = call
         return call
+
+
+class Client(_Client):
+    """Has one method for each command and query of the class. Each returns a `Pending`.
+
+    Commands take effect in their order. `state` is needed unless the node was given a class. With
+    `local`, queries read this node without asking the leader. With `request_id`, a command is
+    applied once, even if it is sent again.
+    """
+
+    if TYPE_CHECKING:
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            cluster: RaftNode | Remote,
+            state: type[S],
+            *,
+            timeout: float | None = None,
+            local: bool = False,
+            request_id: str | None = None,
+        ) -> ClientOf[S]: ...
+
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls,
+            cluster: RaftNode[S],
+            state: None = None,
+            *,
+            timeout: float | None = None,
+            local: bool = False,
+            request_id: str | None = None,
+        ) -> ClientOf[S]: ...
+
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any: ...
 
 
 def _check_options(cls: type, name: str, options: frozenset[str]) -> None:

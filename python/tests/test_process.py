@@ -80,27 +80,61 @@ def test_an_exit_under_load_without_stop_is_clean(spawn):
             assert child.returncode == 0 and "panic" not in errors, errors
 
 
-def test_calls_in_a_forked_child_raise_and_the_parent_continues(spawn):
+def test_only_inherited_objects_raise_in_a_forked_child_and_the_parent_continues(spawn):
     program = """
-        import os, sys
-        from kontiki_raft import Client, Config, Forked, RaftNode
+        import asyncio, os, sys
+        from kontiki_raft import Client, Config, Forked, RaftNode, Remote, SharedClient
         from support import Stock
         config = Config.local(["a"])
-        node = RaftNode(config, "a", Stock)
+        events = config.events()
+        node = RaftNode(config, "a", Stock, shared=True)
         node.start()
-        stock = Client(node)
-        pending = stock.add("nails")
+        stock, remote = Client(node), Remote(config)
+        lock = SharedClient(remote).lock("work")
+        guard, pending = lock.acquire().wait(), stock.add("nails")
+        async def add(cluster):
+            return await Client(cluster, Stock).add("nails")
+        pending.wait()
         if os.fork() == 0:
-            calls = [node.start, node.stop, node.check_committed_entry, pending.wait]
-            for call in [*calls, stock.everything, lambda: RaftNode(config, "a")]:
+            calls = [node.start, node.stop, node.check_committed_entry, pending.wait, remote.close]
+            for call in [*calls, stock.everything, lock.owner, guard.release, events.__next__]:
                 try:
-                    call()
-                except Forked as error:
-                    print("spawn" in str(error))
+                    print(call())
+                except Forked:
+                    pass
+            with RaftNode(Config.local(["b"]), "b", Stock) as own:
+                print(asyncio.run(add(own)), asyncio.run(add(Remote(config))))
+            Client(Remote(config), Stock).add("nails")
             sys.exit()
-        print(os.wait()[1], stock.add("nails").wait())
+        print(os.wait()[1], stock.add("nails").wait(), lock.owner().wait().token == guard.token)
     """
-    assert spawn(program).communicate(timeout=60)[0] == "True\n" * 6 + "0 2\n"
+    output, errors = spawn(program).communicate(timeout=60)
+    assert output == "1 2\n0 4 True\n", errors
+
+
+def test_the_children_of_a_busy_parent_can_use_new_clients(spawn):
+    program = """
+        import multiprocessing, threading
+        from kontiki_raft import Config, RaftNode, Remote, Shared, SharedClient
+        config = Config.local(["a"])
+        node = RaftNode(config, "a", Shared)
+        node.start()
+        def load(cluster):
+            while True:
+                with SharedClient(cluster).lock("load"):
+                    SharedClient(cluster).counter("load").add()
+        for cluster in [node, Remote(config)]:
+            threading.Thread(target=load, args=[cluster], daemon=True).start()
+        def child():
+            SharedClient(Remote(config)).counter("children").add()
+        for _ in range(30):
+            process = multiprocessing.get_context("fork").Process(target=child)
+            process.start()
+            process.join()
+        print(SharedClient(node).counter("children").get().wait())
+    """
+    output, errors = spawn(program).communicate(timeout=120)
+    assert output == "30\n", errors
 
 
 MEMBER = """

@@ -1,0 +1,93 @@
+"""The fixture `replicated` finds classes that cannot be replicated."""
+
+import asyncio
+import pickle
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import pytest
+from support import Stock
+
+from kontiki_raft import Replicated, command, query
+
+
+class Users(Replicated):
+    def __init__(self):
+        self.users = {}
+
+    @command
+    def add(self, key):
+        self.users[key] = "ann"
+
+    @command
+    def add_any(self):
+        self.users[uuid.uuid4().hex] = "ann"
+
+    @query
+    def get(self, key):
+        return self.users.setdefault(key, None)
+
+
+class Pickled(Replicated):
+    def __init__(self, first):
+        self.users, self.count = {first}, 0
+
+    @command
+    def add(self, key):
+        self.users.add(key)
+        self.count += 1
+        return self.count
+
+    def snapshot(self):
+        return pickle.dumps(vars(self))
+
+    def restore(self, snapshot):
+        vars(self).update(pickle.loads(snapshot))
+
+
+class Forgetful(Pickled):
+    @command
+    def add(self, key):
+        self.users.add(super().add(key))
+
+    def snapshot(self):
+        return pickle.dumps({"users": self.users})
+
+
+def test_correct_classes_pass(replicated):
+    stock, pickled = replicated(Stock), replicated(Pickled, first=8)
+    assert stock.add("nails", 2).wait() == 2
+    assert asyncio.run(asyncio.wait_for(stock.everything(), 40)) == {"nails": 2}
+    with pytest.raises(KeyError):
+        stock.take("screws").wait()
+    assert [pickled.add(key).wait() for key in [16, 0, "users", 24]] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("call", "problem"),
+    [
+        (lambda users: users.add(1), r'Users.add, .* cannot be saved.*state\["users"\]'),
+        (lambda users: users.add_any(), "after Users.add_any, the nodes have different states"),
+        (lambda users: users.get("1"), "the query Users.get has changed the state"),
+    ],
+)
+def test_a_faulty_method_fails_its_call(replicated, call, problem):
+    with pytest.raises(AssertionError, match=problem):
+        call(replicated(Users)).wait()
+
+
+def test_a_snapshot_that_lacks_an_attribute_is_found(replicated):
+    forgetful = replicated(Forgetful, 0)
+    forgetful.add("a").wait()
+    with pytest.raises(AssertionError, match="different states"):
+        forgetful.add("b").wait()
+
+
+def test_a_call_that_nobody_waits_for_fails_the_end_of_the_test(tmp_path):
+    test = "from test_fixture import Users\ndef test(replicated): replicated(Users).add(1)"
+    (tmp_path / "test_user.py").write_text(test)
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", tmp_path]
+    result = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+    assert result.returncode == 1 and "after Users.add" in result.stdout, result.stdout
