@@ -73,7 +73,7 @@ def current() -> Process:
 def uses_gevent() -> bool:
     """Returns whether a wait must let other greenlets run."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("socket") and not current().is_exiting
+    return monkey is not None and monkey.is_module_patched("socket") and not sys.is_finalizing()
 
 
 def receive(source: Callable[[float], T], seconds: float) -> T:

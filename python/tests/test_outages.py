@@ -117,7 +117,7 @@ def test_greenlets_wait_for_each_other_at_a_member_and_at_a_remote_client(spawn,
         exec(sys.argv[1])
         from gevent import monkey
         monkey.patch_all()
-        import gevent
+        import atexit, gevent
         from kontiki_raft import Client, Config, RaftNode, Remote, SharedClient
         from support import Stock
         config = Config.local(["a"])
@@ -136,5 +136,8 @@ def test_greenlets_wait_for_each_other_at_a_member_and_at_a_remote_client(spawn,
             queue.take().wait()
         queue.push(1).wait()
         print(queue.waiting().wait())
+        # This greenlet starts during the exit, and must not block it.
+        node.stop()
+        atexit.register(gevent.spawn, next, SharedClient(Remote(config)).map("flags").watch())
     """
     assert spawn(program, first).communicate(timeout=60) == ("True a\n1\n", "")
