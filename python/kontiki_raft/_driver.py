@@ -1,9 +1,8 @@
 """Runs a replicated class for the native module."""
 
-import contextlib
 import inspect
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 from . import _outcome
 from ._native import encode
@@ -15,8 +14,8 @@ from .replicated import Replicated, kind_of
 _FATAL = (Fatal, MemoryError, RecursionError)
 # The early checks save the state, so they end when it is larger than this.
 _MAX_CHECKED_BYTES = 1 << 20
-
-_decode = json.JSONDecoder().raw_decode
+# After so many calls of a command, the snapshots check it.
+_MAX_CHECKED_CALLS = 1024
 
 
 class Driver:
@@ -25,10 +24,10 @@ class Driver:
     def __init__(self, create: Callable[[], object]) -> None:
         self._state = self._new_state(create)
         self._state.snapshot()  # refuses a state that cannot be saved before the node has any data
-        cls = type(self._state)
-        self._kinds = {name: kind for name in dir(cls) if (kind := kind_of(cls, name))}
-        # The number of calls of each method, while the early checks run.
-        self._calls: dict[str, int] | None = {} if cls.snapshot is Replicated.snapshot else None
+        self._has_checks = type(self._state).snapshot is Replicated.snapshot
+        # The number of the last call of each method, and the commands that need no further check.
+        self._calls: dict[str, int] = {}
+        self._unchecked: set[str] = set()
 
     @staticmethod
     def _new_state(create: Callable[[], object]) -> Replicated:
@@ -39,9 +38,10 @@ class Driver:
 
     def signatures(self) -> dict[str, object]:
         """Describes the commands, so that the node can check them without the GIL."""
-        names = [name for name, kind in self._kinds.items() if kind == "command"]
+        cls = type(self._state)
+        names = [name for name in dir(cls) if kind_of(cls, name) == "command"]
         commands = {name: _signature(getattr(self._state, name)) for name in names}
-        return {"class_name": type(self._state).__name__, "commands": commands}
+        return {"class_name": cls.__name__, "commands": commands}
 
     def snapshot(self) -> bytes:
         return self._state.snapshot()
@@ -50,81 +50,81 @@ class Driver:
         self._state.restore(snapshot)
 
     def apply(self, call: str, index: int, term: int) -> str:
-        self._state.log_position = (index, term)
+        state = self._state
+        state.log_position = (index, term)
         try:
-            return self._run(call, "command")
-        finally:
-            del self._state.log_position  # a restored node would not have it
-
-    def answer(self, call: str) -> str:
-        return self._run(call, "query")
-
-    def notify(self, method: str, *arguments: object) -> None:
-        try:
-            with self._checking(method, False) if self._is_due(method) else _UNCHECKED:
-                getattr(self._state, method)(*arguments)
+            name, args, kwargs = _outcome.scan(call.lstrip(), 0)[0]
+            # Further calls of Python functions would cost more than most commands.
+            if name in self._unchecked:
+                return f"[{encode(getattr(state, name)(*args, **kwargs), 'reply')}]"
+            return self._run(name, "command", args, kwargs)
         except _FATAL:
             raise
-        except BaseException:
-            logger.exception("%s has raised an exception", method)
+        except BaseException as error:
+            return _outcome.of_exception(error)
+        finally:
+            del state.log_position  # a restored node would not have it
 
-    def _run(self, call: str, kind: str) -> str:
+    def answer(self, call: str) -> str:
         try:
-            name, args, kwargs = _decode(call.lstrip())[0]
-            # A command fails here only below feature level 3. Older nodes then do the same.
-            if self._kinds.get(name) != kind:
-                problem = f"{type(self._state).__name__} has no {kind} {name!r}"
-                logger.error("%s", problem)
-                raise AttributeError(problem)
-            if self._is_due(name):
-                with self._checking(name, kind == "query"):
-                    reply = getattr(self._state, name)(*args, **kwargs)
-            else:
-                reply = getattr(self._state, name)(*args, **kwargs)
-            return f"[{encode(reply, 'reply')}]"
+            name, args, kwargs = json.loads(call)
+            return self._run(name, "query", args, kwargs)
         except _FATAL:
             raise
         except BaseException as error:
             return _outcome.of_exception(error)
 
-    def _is_due(self, method: str) -> bool:
-        """Selects the 1st, 2nd, 4th, ... call of each method for the early checks."""
-        if self._calls is None:
-            return False
-        earlier = self._calls.get(method, 0)
-        self._calls[method] = earlier + 1
-        return earlier & (earlier + 1) == 0
-
-    @contextlib.contextmanager
-    def _checking(self, method: str, is_query: bool) -> Iterator[None]:
-        """Logs a fault that would otherwise show only at the first snapshot, or never."""
-        name = f"{type(self._state).__name__}.{method}"
-        before = self._save(f"before {name}") if is_query else None
+    def notify(self, method: str, *arguments: object) -> None:
         try:
-            yield
+            self._checked(method, "hook", lambda: getattr(self._state, method)(*arguments))
+        except _FATAL:
+            raise
+        except BaseException:
+            logger.exception("%s has raised an exception", method)
+
+    def _run(self, name: str, kind: str, args: list[object], kwargs: dict[str, object]) -> str:
+        # A command fails here only below feature level 3. Older nodes then do the same.
+        if kind_of(type(self._state), name) != kind:
+            problem = f"{type(self._state).__name__} has no {kind} {name!r}"
+            logger.error("%s", problem)
+            raise AttributeError(problem)
+        method = getattr(self._state, name)
+        return f"[{encode(self._checked(name, kind, lambda: method(*args, **kwargs)), 'reply')}]"
+
+    def _checked(self, method: str, kind: str, run: Callable[[], object]) -> object:
+        """Logs a fault that would otherwise show only at the first snapshot, or never.
+
+        These early checks cover the 1st, 2nd, 4th, ... call of each method.
+        """
+        earlier = self._calls[method] = self._calls.get(method, -1) + 1
+        if kind == "command" and earlier >= _MAX_CHECKED_CALLS:
+            self._unchecked.add(method)
+        if earlier & (earlier + 1):
+            return run()
+        name = f"{type(self._state).__name__}.{method}"
+        before = self._save(f"before {name}") if kind == "query" else None
+        try:
+            return run()
         finally:
             after = self._save(f"after {name}")
             if before is not None and after != before:
-                self._calls = None
+                self._has_checks = False
                 problem = "the query %s has changed the state of one node; make it a @command"
                 logger.error(problem, name)
 
     def _save(self, when: str) -> bytes | None:
-        if self._calls is None:
+        if not self._has_checks:
             return None
         try:
             snapshot = self._state.snapshot()
         except Exception as error:
-            self._calls = None
+            self._has_checks = False
             logger.error("%s, the state cannot be saved, so snapshots will fail: %s", when, error)
             return None
         if len(snapshot) > _MAX_CHECKED_BYTES:
-            self._calls = None
+            self._has_checks = False
             return None
         return snapshot
-
-
-_UNCHECKED = contextlib.nullcontext()
 
 
 def _signature(method: Callable[..., object]) -> dict[str, object]:

@@ -4,7 +4,9 @@ It is `[value]`, or `[module, class, arguments, attributes]` for an exception.
 """
 
 import contextlib
+import json
 import sys
+from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any
 
@@ -13,6 +15,10 @@ from .errors import CommandError
 
 # The attribute with the text of an exception. Clients of release 0.1.0 accept no fifth element.
 _TEXT = "__kontiki_text__"
+
+# The parser inside `json.loads`, which takes a third of its time for a short text. It reads a text
+# from a position without spaces, and returns the value and its end.
+scan: Callable[[str, int], tuple[Any, int]] = vars(json.JSONDecoder())["scan_once"]
 
 
 def of_exception(error: BaseException) -> str:

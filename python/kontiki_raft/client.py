@@ -20,8 +20,6 @@ ClientOf: TypeAlias = type[S]
 # The options that PySyncObj adds to each command.
 _FOREIGN_OPTIONS = frozenset(["sync", "callback", "timeout"])
 
-_decode = json.JSONDecoder().raw_decode
-
 
 class _Client:
     """mypy would ignore the `__new__` of a class that also has this `__init__`."""
@@ -107,7 +105,7 @@ def _check_options(cls: type, name: str, options: frozenset[str]) -> None:
 
 
 def _reply(output: tuple[int, int, str]) -> Any:
-    outcome = _decode(output[2])[0]
+    outcome = _outcome.scan(output[2], 0)[0]
     if len(outcome) == 1:
         return outcome[0]
     raise _outcome.exception_of(*outcome)

@@ -42,7 +42,7 @@ class _Checks:
 class _CheckingDriver(Driver):
     def __init__(self, create: Callable[[], object], checks: _Checks, restarts: bool) -> None:
         super().__init__(create)
-        self._calls = None  # these checks replace the early ones
+        self._has_checks = False  # these checks replace the early ones
         self._create, self._checks, self._restarts = create, checks, restarts
 
     def apply(self, call: str, index: int, term: int) -> str:

@@ -46,6 +46,7 @@ mod _native {
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
+        crate::process::follow_forks()?;
         crate::errors::classes(module.py()).map(drop)
     }
 }

@@ -15,6 +15,8 @@ use crate::signatures::Signatures;
 
 pub struct PythonClass {
     driver: Py<PyAny>,
+    /// The driver's method, which is too frequent to be found by name.
+    apply: Py<PyAny>,
     validator: CommandValidator<MethodCall>,
 }
 
@@ -26,7 +28,7 @@ impl PythonClass {
             let validator = Arc::new(move |call: &MethodCall| {
                 Ok(signatures.check(&call.name, call.arguments, &call.keywords)?)
             });
-            Ok(PythonClass { driver, validator })
+            Ok(PythonClass { apply: driver.getattr(py, "apply")?, driver, validator })
         };
         Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
     }
@@ -106,7 +108,10 @@ impl Replicated for PythonClass {
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
         keep_thread_state();
-        self.call("apply", (call.json, entry.index, entry.term)).map(Outcome).map_err(Fatal::new)
+        Python::attach(|py| {
+            let reply = self.apply.bind(py).call1((call.json, entry.index, entry.term));
+            reply.and_then(|it| it.extract()).map(Outcome).map_err(|it| Fatal::new(it.to_string()))
+        })
     }
 
     fn command_validator(&self) -> Option<CommandValidator<MethodCall>> {

@@ -1,11 +1,31 @@
 //! Separates a forked child from its parent. `fork` copies the memory, but no other thread, so the
 //! child can find any queue or lock of its parent in the middle of a change.
 
-use std::process;
 use std::ptr::null_mut;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
 use crate::errors::Failure;
+
+/// The id of this process. A system call for each use would take a twentieth of a command's time.
+static PROCESS_ID: AtomicU32 = AtomicU32::new(0);
+
+fn process_id() -> u32 {
+    PROCESS_ID.load(Ordering::Relaxed)
+}
+
+/// Keeps `PROCESS_ID` current, also if a server forks without telling Python.
+pub fn follow_forks() -> std::io::Result<()> {
+    extern "C" fn update() {
+        PROCESS_ID.store(std::process::id(), Ordering::Relaxed);
+    }
+    update();
+    #[cfg(unix)]
+    // SAFETY: `update` calls only `getpid`, which a forked child may do. Python never unloads it.
+    if let code @ 1.. = unsafe { libc::pthread_atfork(None, None, Some(update)) } {
+        return Err(std::io::Error::from_raw_os_error(code));
+    }
+    Ok(())
+}
 
 /// A value that only the process which has created it can use. A child does not even drop it.
 pub struct Local<T> {
@@ -16,11 +36,11 @@ pub struct Local<T> {
 
 impl<T> Local<T> {
     pub fn new(value: T) -> Local<T> {
-        Local { process_id: process::id(), value: Some(value) }
+        Local { process_id: process_id(), value: Some(value) }
     }
 
     pub fn get(&self) -> Result<&T, Failure> {
-        self.value.as_ref().filter(|_| self.process_id == process::id()).ok_or_else(|| {
+        self.value.as_ref().filter(|_| self.process_id == process_id()).ok_or_else(|| {
             let text = "this object belongs to the process from which this one was forked; create \
                         a new node or Remote after the fork, or use the start method 'spawn'";
             Failure::new("forked", text)
@@ -30,7 +50,7 @@ impl<T> Local<T> {
 
 impl<T> Drop for Local<T> {
     fn drop(&mut self) {
-        if self.process_id != process::id() {
+        if self.process_id != process_id() {
             std::mem::forget(self.value.take());
         }
     }
@@ -48,7 +68,7 @@ impl<T: Sync> PerProcess<T> {
     }
 
     pub fn get(&'static self) -> &'static T {
-        let id = process::id();
+        let id = process_id();
         loop {
             let known = self.current.load(Ordering::SeqCst);
             // SAFETY: The pointer is null, or comes from a box that is never freed or changed.

@@ -79,7 +79,7 @@ class Failing(Replicated):
         raise Unprintable("\ud800")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def client():
     with RaftNode(Config.local(["a"]), "a", Failing) as node:
         yield Client(node)

@@ -1,7 +1,17 @@
+import asyncio
+import contextlib
+import functools
+import inspect
+import logging
 import re
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from support import eventually
+
+import kontiki_raft
+from kontiki_raft import Shared, SharedClient
 
 MANUAL = (Path(__file__).parents[2] / "docs/python.md").read_text()
 PROGRAMS = re.findall(r"```python\n(.*?)```", MANUAL, re.DOTALL)
@@ -11,3 +21,49 @@ PROGRAMS = re.findall(r"```python\n(.*?)```", MANUAL, re.DOTALL)
 def test_a_program_of_the_manual_prints_what_its_comments_say(number, spawn):
     output, errors = spawn(PROGRAMS[number]).communicate(timeout=60)
     assert output.splitlines() == re.findall(r"print\(.*  # (.*)", PROGRAMS[number]), errors
+
+
+@pytest.fixture
+def recipes():
+    names = {**vars(kontiki_raft), "asyncio": asyncio, "functools": functools, "logging": logging}
+    exec(PROGRAMS[0].partition("config =")[0], names)
+    exec("\n".join(re.findall(r"```py\n(.*?)```", MANUAL, re.DOTALL)), names)
+    return names
+
+
+def test_the_test_of_the_manual_passes(recipes, replicated):
+    recipes["test_nails_are_counted"](replicated)
+
+
+def test_the_singleton_of_the_manual_publishes_its_address_and_works(recipes, start):
+    shared = SharedClient(start(Shared)[0])
+
+    async def main():
+        leader = asyncio.create_task(recipes["lead"](shared, "web7"))
+        while await shared.counter("rounds").get() == 0:
+            assert not leader.done()
+        assert (await shared.lock("leader").owner()).value == "web7"
+
+    asyncio.run(asyncio.wait_for(main(), 40))
+
+
+def test_the_worker_of_the_manual_continues_after_a_bad_job(recipes, start):
+    node = start(Shared)[0]
+    shared = SharedClient(node)
+    for payment in ["bad", 5]:
+        shared.queue("payments").push(payment).wait()
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+        stack.callback(node.stop)
+        pool.submit(recipes["work"], shared)
+        eventually(lambda: shared.counter("balance").get().wait() == 5)
+
+
+def test_the_manual_names_each_method():
+    code = " ".join(re.findall(r"`([^`\n]+)`", MANUAL))
+    classes = [it for it in vars(kontiki_raft).values() if inspect.isclass(it)]
+    own = [it for cls in classes for it in cls.__mro__ if it.__module__.startswith("kontiki_raft")]
+    members = {name: it for cls in own for name, it in vars(cls).items() if name[0] != "_"}
+    kinds = (property, staticmethod, type(eventually))
+    methods = [name for name, it in members.items() if isinstance(it, kinds)]
+    assert "try_acquire" in methods
+    assert [name for name in methods if not re.search(rf"\b{name}\b", code)] == []
