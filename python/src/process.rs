@@ -56,7 +56,7 @@ impl<T> Drop for Local<T> {
     }
 }
 
-/// A static value that each process creates anew. It has no lock, which a child could inherit.
+/// A static value that each process creates for itself. It has no lock, which a child could inherit.
 pub struct PerProcess<T> {
     current: AtomicPtr<(u32, T)>,
     create: fn() -> T,

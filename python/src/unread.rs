@@ -22,7 +22,7 @@ const MIN_CHECK_AT: usize = 1024;
 /// Maximum number of characters that a warning quotes from an exception.
 const MAX_QUOTED: usize = 500;
 
-/// What a warning needs to know of a command.
+/// The description of a command for a warning.
 pub struct Command {
     pub name: Arc<str>,
     /// Whether its reply is the result or the exception of a Python method.
