@@ -25,8 +25,23 @@ fn main() -> Result {
     }
     let out = PathBuf::from(env::var("OUT_DIR")?);
     let target = env::var("TARGET")?;
+    // `maturin build --zig` uses a script of this name as the linker.
+    if target.contains("linux-gnu") && env::var("RUSTC_LINKER").is_ok_and(|it| it.contains("zigcc"))
+    {
+        link_libgcc()?;
+    }
     build_program(&out, &target)?;
     collect_licences(&out, &target)
+}
+
+/// Links the module to the system's unwinder, which zig would replace with its own. Before 3.14, Python
+/// ends daemon threads with `pthread_exit`. It unwinds with libgcc, and crashes in the frames of a
+/// module that uses another unwinder.
+fn link_libgcc() -> Result {
+    let output = Command::new("cc").arg("-print-file-name=libgcc_s.so.1").output();
+    let output = output.map_err(|error| format!("cannot run cc to find libgcc: {error}"))?;
+    println!("cargo::rustc-link-arg-cdylib={}", String::from_utf8(output.stdout)?.trim());
+    Ok(())
 }
 
 fn build_program(out: &Path, target: &str) -> Result {
