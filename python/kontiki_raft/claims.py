@@ -21,6 +21,8 @@ class _Claim:
         self.token: int = claim.token
         # Names a claim of an endless loop, which must not end with the outage of this claim.
         self._name_in_loop: str | None = None
+        # Whether only a transaction may finish this job, because it would be lost otherwise.
+        self._has_transaction = False
 
     def is_held(self) -> bool:
         """Returns whether this process may still rely on it. Never blocks. A loss is final."""
@@ -37,7 +39,7 @@ class _Claim:
         return self
 
     def __exit__(self, kind: object, *exception: object) -> None:
-        if kind is None and not self._claim.has_ended():
+        if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 self._finish().wait()
         self._claim.abandon()
@@ -46,7 +48,7 @@ class _Claim:
         return self
 
     async def __aexit__(self, kind: object, *exception: object) -> None:
-        if kind is None and not self._claim.has_ended():
+        if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 await self._finish()
         self._claim.abandon()

@@ -1,8 +1,9 @@
 """Loops that continue after an outage."""
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
 from ._runtime import logger
@@ -25,18 +26,21 @@ class Endless(Generic[T]):
     """
 
     def __init__(self, start: Callable[[], Pending[T]], what: str, has_timeout: bool) -> None:
-        self._start: Callable[[], Pending[T]] | None = start
+        self._start = start
         self._what = what
         self._has_timeout = has_timeout
         self._warn_at = 0.0
+        self._is_closed = False
+        self._waits: set[Pending[T]] = set()
 
     def __iter__(self) -> "Endless[T]":
         return self
 
     def __next__(self) -> T:
-        while self._start is not None:
+        while not self._is_closed:
             try:
-                return self._start().wait()
+                with self._waiting() as pending:
+                    return pending.wait()
             except RequestError as error:
                 if not self._continues_after(error):
                     raise
@@ -47,9 +51,10 @@ class Endless(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        while self._start is not None:
+        while not self._is_closed:
             try:
-                return await self._start()
+                with self._waiting() as pending:
+                    return await pending
             except RequestError as error:
                 if not self._continues_after(error):
                     raise
@@ -57,10 +62,25 @@ class Endless(Generic[T]):
         raise StopAsyncIteration
 
     def close(self) -> None:
-        """Ends the iteration before its next wait."""
-        self._start = None
+        """Ends the iteration, also while another thread or task waits in it."""
+        self._is_closed = True
+        for pending in list(self._waits):
+            pending._call.cancel()
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[Pending[T]]:
+        pending = self._start()
+        self._waits.add(pending)
+        try:
+            if self._is_closed:
+                self.close()
+            yield pending
+        finally:
+            self._waits.discard(pending)
 
     def _continues_after(self, error: RequestError) -> bool:
+        if self._is_closed:
+            return True
         if self._has_timeout or not error.is_outage:
             return False
         if time.monotonic() >= self._warn_at:

@@ -69,7 +69,7 @@ class Pending(Generic[T]):
             if output is not None:
                 return output
             if left == 0:
-                raise TimeoutError(f"there is no result after {timeout} s")
+                raise TimeoutError(f"there is no result after {timeout} s; a command continues")
 
     def __await__(self) -> Generator[Any, None, T]:
         self._is_awaited = True

@@ -59,8 +59,12 @@ class Transaction:
         return self
 
     def done(self, job: Job[Any]) -> "Transaction":
-        """Like `if_held`, and removes the job from its queue. So the effects happen once."""
+        """Like `if_held`, and removes the job from its queue. So the effects happen once.
+
+        If the transaction does not succeed, the end of `with job` returns the job to its queue.
+        """
         self._claims.append((_checked(job, Job)._claim, True))
+        job._has_transaction = True
         return self
 
     def put(self, map: Map[V], key: str, value: V) -> "Transaction":

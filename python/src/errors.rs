@@ -38,6 +38,12 @@ impl From<shared::Error> for Failure {
         match error {
             // The text of the inner error recommends a request id, which these calls do not take.
             shared::Error::Request(RequestError::Unknown) => Failure::new("unknown", error),
+            shared::Error::Request(RequestError::Invalid { reason, .. })
+                if reason.contains(std::any::type_name::<shared::Shared>()) =>
+            {
+                let remedy = "create each node with state=Shared, or with shared=True";
+                Failure::new("invalid", format!("the node has no shared structures; {remedy}"))
+            }
             shared::Error::Request(error) => error.into(),
             shared::Error::TimedOut => Failure::new("timed_out", error),
             shared::Error::Lost => Failure::new("lost", error),

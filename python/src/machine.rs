@@ -13,6 +13,8 @@ use serde_json::{Map, Value};
 
 use crate::signatures::Signatures;
 
+const NO_CALL: &str = "a Python class takes only the calls of its Client; the structures need a node with shared=True";
+
 pub struct PythonClass {
     driver: Py<PyAny>,
     /// The driver's method, which is too frequent to be found by name.
@@ -81,6 +83,9 @@ impl Codec for MethodCall {
 
     /// Also limits the depth, because a `RecursionError` would stop all nodes.
     fn decode(bytes: &[u8]) -> Result<MethodCall, BoxError> {
+        if bytes.starts_with(b"{") {
+            return Err(NO_CALL.into());
+        }
         let (name, args, kwargs): (String, Vec<Value>, Map<String, Value>) =
             serde_json::from_slice(bytes)?;
         let json = String::from_utf8(bytes.to_vec())?;
@@ -120,8 +125,7 @@ impl Replicated for PythonClass {
 
     /// A query is a string with a `MethodCall`, and its answer one with an `Outcome`.
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
-        let call =
-            query.as_str().ok_or("a Python class answers only the queries of its `Client`")?;
+        let call = query.as_str().ok_or(NO_CALL)?;
         Ok(Value::String(self.call("answer", (MethodCall::decode(call.as_bytes())?.json,))?))
     }
 

@@ -1,5 +1,6 @@
 """Habits of other libraries, and results that nobody reads."""
 
+import contextlib
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
@@ -10,8 +11,10 @@ from kontiki_raft import (
     Client,
     CloseError,
     Config,
+    Conflict,
     Lost,
     RaftNode,
+    Refused,
     Remote,
     Replicated,
     SharedClient,
@@ -189,3 +192,32 @@ def test_the_checks_of_the_state_and_of_old_guards_become_rare(node, monkeypatch
     for _ in range(1000):
         process.keep(Held())
     assert Held.checks < 2000
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_block_returns_a_job_whose_transaction_has_failed(cluster, waits):
+    shared = SharedClient(cluster, timeout=10)
+    queue = shared.queue("jobs")
+    queue.push(1)
+    with queue.take().wait() as job, contextlib.suppress(Conflict):
+        pending = shared.transaction().if_version(shared.map("m"), "k", 7).done(job).commit()
+        if waits:
+            pending.wait()
+    assert queue.take().wait().attempt == 2
+
+
+def test_a_request_id_warns_of_a_second_command(node):
+    stock = Client(node, request_id="order")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert [stock.add("nails").wait(), stock.add("nails").wait()] == [1, 1]
+        stock.everything().wait()
+    with pytest.warns(RuntimeWarning, match="'order' is for one command"):
+        stock.add("screws").wait()
+
+
+def test_a_node_without_the_structures_names_the_remedy(config):
+    with RaftNode(config, "a", Stock) as node:
+        for cluster in [node, Remote(config)]:
+            with pytest.raises(Refused, match="shared=True"):
+                SharedClient(cluster).counter("visits").add().wait()

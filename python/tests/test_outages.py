@@ -141,3 +141,15 @@ def test_greenlets_wait_for_each_other_at_a_member_and_at_a_remote_client(spawn,
         atexit.register(gevent.spawn, next, SharedClient(Remote(config)).map("flags").watch())
     """
     assert spawn(program, first).communicate(timeout=60) == ("True a\n1\n", "")
+
+
+def test_close_ends_a_watch_that_waits(nodes):
+    async def main():
+        watch = SharedClient(nodes[0]).map("flags").watch()
+        async for _ in watch:
+            asyncio.get_running_loop().call_later(0.05, watch.close)
+
+    asyncio.run(asyncio.wait_for(main(), 10))
+    watch = SharedClient(nodes[0], timeout=10).map("flags").watch()
+    for _ in watch:
+        threading.Timer(0.05, watch.close).start()
