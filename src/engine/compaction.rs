@@ -8,6 +8,11 @@
 //! A node creates one snapshot at a time. If the next one becomes due in the meantime, it starts
 //! afterwards, even if there are no new entries.
 //!
+//! By default, the number of entries causes at most one snapshot each second. A busy node would
+//! otherwise save dozens, each with all request ids. The first one has no such pause, so a state that
+//! cannot be saved shows early. The end of the pause needs no timer, because each heartbeat interval
+//! has a flush.
+//!
 //! Large states are saved less often, so that the bytes written for snapshots stay within a small
 //! multiple of the bytes written for the log. The log is in memory, so `snapshot_every_bytes` lets
 //! the user choose less memory and more writes instead.
@@ -80,6 +85,9 @@ impl Backoff {
 #[derive(Debug)]
 pub(crate) struct Snapshotter {
     interval_entries: u64,
+    /// Minimum time from one request to the next one for `interval_entries`, in microseconds.
+    pause_us: u64,
+    paused_until: Time,
     /// Replaces the limit that results from `MAX_LOG_BYTES`.
     interval_bytes: Option<u64>,
     /// The fraction of each limit after which this node takes a snapshot, in 16ths, 8 to 16.
@@ -146,12 +154,15 @@ impl Snapshotter {
     /// is one.
     pub(crate) fn new(
         interval_entries: u64,
+        pause_us: u64,
         interval_bytes: Option<u64>,
         node_id: NodeId,
         latest: Option<&Snapshot>,
     ) -> Snapshotter {
         Snapshotter {
             interval_entries,
+            pause_us,
+            paused_until: Time(0),
             interval_bytes,
             fraction: 8 + node_id.0 % 9,
             covered: latest.map_or(Index(0), |latest| latest.id.index),
@@ -191,7 +202,7 @@ impl Snapshotter {
             if self.is_persistent { self.incomplete_bytes } else { self.snapshot_bytes };
         let exceeds = |value: u64, limit: u64| value >= (limit * self.fraction).div_ceil(16);
         let entries = index.0.saturating_sub(self.covered.0);
-        let has_enough_entries = exceeds(entries, self.interval_entries);
+        let has_enough_entries = exceeds(entries, self.interval_entries) && now >= self.paused_until;
         let is_worthwhile =
             snapshot_bytes < LARGE_BYTES.get() || exceeds(self.log_bytes, snapshot_bytes / 2);
         let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.get().max(snapshot_bytes));
@@ -238,6 +249,8 @@ impl Snapshotter {
     pub(crate) fn on_requested(&mut self, index: Index, now: Time) {
         (self.retry_at, self.requested_at) = (None, Some(now));
         (self.stage, self.requested) = (SnapshotStage::Requested, index);
+        // The pause keeps the nodes apart, too, so it is longer for a smaller fraction.
+        self.paused_until = now.plus(self.pause_us * 16 / self.fraction);
         self.before_request = (self.covered, self.log_bytes);
         (self.covered, self.log_bytes) = (index, 0);
     }
@@ -600,7 +613,7 @@ mod tests {
     use super::*;
 
     fn snapshotter(interval_entries: u64, covered: u64, snapshot_bytes: u64) -> Snapshotter {
-        let new = Snapshotter::new(interval_entries, None, NodeId(8), None);
+        let new = Snapshotter::new(interval_entries, 0, None, NodeId(8), None);
         Snapshotter { covered: Index(covered), snapshot_bytes, ..new }
     }
 
@@ -611,6 +624,18 @@ mod tests {
         assert!(small.is_due(Index(1_100), false, Time(0)));
         small.on_requested(Index(1_100), Time(0));
         assert!(!small.is_due(Index(5_000), false, Time(0)), "a snapshot is already being created");
+    }
+
+    #[test]
+    fn the_pause_delays_only_a_later_snapshot_for_the_number_of_entries() {
+        let mut busy = Snapshotter { pause_us: 1_000, ..snapshotter(100, 0, 0) };
+        assert!(busy.is_due(Index(100), false, Time(0)));
+        busy.on_requested(Index(100), Time(0));
+        busy.stage = SnapshotStage::Idle;
+        assert_eq!([999, 1_000].map(|us| busy.is_due(Index(200), false, Time(us))), [false, true]);
+        assert!(busy.is_due(Index(101), true, Time(1)), "a member needs it");
+        busy.on_applying(MAX_LOG_BYTES.get());
+        assert!(busy.is_due(Index(101), false, Time(1)), "the log is long");
     }
 
     /// Otherwise a node would repeat a failed snapshot without a pause.
@@ -736,7 +761,7 @@ mod tests {
     #[test]
     fn nodes_take_snapshots_at_different_times() {
         let due_at = |node_id, interval_entries, entry_bytes| {
-            let mut large = Snapshotter::new(interval_entries, None, NodeId(node_id), None);
+            let mut large = Snapshotter::new(interval_entries, 0, None, NodeId(node_id), None);
             large.snapshot_bytes = 32 << 20;
             (1..).find(|index| {
                 large.on_applying(entry_bytes);

@@ -20,6 +20,8 @@ pub(crate) struct EngineConfig {
     pub(crate) request_timeout_us: u64,
     /// Number of entries between two snapshots.
     pub(crate) snapshot_every: u64,
+    /// Minimum time before this number of entries causes the next snapshot, in microseconds.
+    pub(crate) snapshot_pause_us: u64,
     /// Size of the entries between two snapshots, in bytes. `None`: it depends on the state.
     pub(crate) snapshot_every_bytes: Option<u64>,
     /// Time between two ticks, in microseconds. `None` if there are none.
@@ -95,6 +97,7 @@ impl EngineConfig {
             },
             request_timeout_us: settings.request_timeout_us,
             snapshot_every: settings.snapshot_every,
+            snapshot_pause_us: settings.snapshot_pause_us,
             snapshot_every_bytes: settings.snapshot_every_bytes,
             tick_us: settings.tick_us,
             accept_skipped_until: settings.accept_skipped_until,

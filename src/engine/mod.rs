@@ -236,6 +236,7 @@ impl<T> Engine<T> {
             requests,
             snapshotter: Snapshotter::new(
                 config.snapshot_every,
+                config.snapshot_pause_us,
                 config.snapshot_every_bytes,
                 cluster.raft().me().node_id,
                 cluster.raft().snapshots().latest(),

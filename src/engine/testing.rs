@@ -31,6 +31,7 @@ impl EngineConfig {
             cluster: ClusterConfig::with_defaults(own, others),
             request_timeout_us: 10_000_000,
             snapshot_every: 10_000,
+            snapshot_pause_us: 0,
             snapshot_every_bytes: None,
             tick_us: None,
             compare_every_us: None,

@@ -41,6 +41,8 @@ pub(crate) struct ValidatedConfig {
     pub(crate) request_timeout_us: u64,
     /// Maximum number of entries between snapshots of a small state, at least 1.
     pub(crate) snapshot_every: u64,
+    /// Minimum time before this number of entries causes the next snapshot, in microseconds.
+    pub(crate) snapshot_pause_us: u64,
     /// Maximum size of the entries between snapshots, in bytes. `None`: it depends on the size of
     /// the state.
     pub(crate) snapshot_every_bytes: Option<u64>,

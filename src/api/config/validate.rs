@@ -137,6 +137,7 @@ pub(super) fn validate(
         failure_timeout_us: failure_timeout_ms * 1000,
         request_timeout_us: request_timeout_ms * 1000,
         snapshot_every,
+        snapshot_pause_us: if keys.contains_key("snapshot_every") { 0 } else { 1_000_000 },
         snapshot_every_bytes,
         tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
         compare_every_us: compare_every_ms.map(|interval_ms| interval_ms * 1000),

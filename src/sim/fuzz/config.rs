@@ -133,6 +133,7 @@ fn check_rules(settings: &ValidatedConfig) {
         failure_timeout_us,
         request_timeout_us,
         snapshot_every,
+        snapshot_pause_us: _,
         snapshot_every_bytes: _,
         socket_buffer_bytes: _,
         busy_poll_us: _,
