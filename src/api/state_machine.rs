@@ -326,10 +326,9 @@ pub trait StateMachine: Any + Send {
 
     /// Serializes the whole state for [`restore`](StateMachine::restore), in any format.
     ///
-    /// Called after at most `snapshot_every` entries, earlier if the entries are long, and later if
-    /// the state is large. When the snapshot is saved, old entries that it covers are deleted from
-    /// the log. Nodes that are far behind receive the snapshot instead of the log. It can have up
-    /// to 64 GiB.
+    /// Called [when the log has grown](crate::guide::performance#when-a-node-saves-a-snapshot). When
+    /// the snapshot is saved, old entries that it covers are deleted from the log. Nodes that are far
+    /// behind receive the snapshot instead of the log. It can have up to 64 GiB.
     ///
     /// Also called at each start of the node, before the first entry is applied, so that a
     /// restarted node can return to the initial state
@@ -413,7 +412,7 @@ pub trait StateMachine: Any + Send {
     /// restart. State and index must be saved atomically. If `applied` returns less, the node logs a
     /// warning, and keeps its log until it has saved a snapshot of the whole state.
     ///
-    /// Called instead of `snapshot`, normally after `snapshot_every` entries at the latest. The
+    /// Called instead of `snapshot`, and as often as for a small state. The
     /// node saves the request ids and their replies each time, so the calls are less frequent if
     /// these are large. The size of the state has no influence. Also called after a snapshot was
     /// restored, and once after a start if the state machine was ahead of the last snapshot.

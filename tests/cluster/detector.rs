@@ -127,7 +127,11 @@ fn isolated_leader_suspects_nobody() {
     let leader = cluster.wait_leader();
     let isolated = (leader + 1) % 5;
     let mut changes = Changes::new();
-    collect(&events, &mut changes);
+    // A node publishes its status before its events.
+    until("the leader's reports of the start", || {
+        collect(&events, &mut changes);
+        changes.get(&cluster.names[leader]).is_some_and(|reported| reported.len() >= 5)
+    });
     let before = changes[&cluster.names[leader]].len();
     // The leader is in the smaller group.
     cluster.relay().cut_off(&[leader, isolated]);

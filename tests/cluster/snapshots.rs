@@ -699,3 +699,20 @@ fn node_stops_if_its_state_machine_ignores_a_read_error() {
     let RequestError::Failed { reason, .. } = &error else { panic!("{error}") };
     assert!(reason.contains("the snapshot file is damaged"), "{reason}");
 }
+
+/// A single node has no heartbeats of others, which could end the pause.
+#[test]
+fn by_default_a_burst_causes_a_snapshot_at_once_and_further_ones_a_second_apart() {
+    let cluster = ClusterBuilder::voters(1).tally().start();
+    let (snapshots, started_at) = (cluster.configs[0].events(), Instant::now());
+    cluster.commit_all(0, 1000, (0..60_000).map(|_| json!(1)));
+    let mut count = 0;
+    until("a snapshot of all but 10,000 commands", || {
+        snapshots.try_iter().any(|event| {
+            let Event::Snapshot { index, .. } = event else { return false };
+            count += 1;
+            index > 50_000
+        })
+    });
+    assert!((2..=started_at.elapsed().as_secs() + 1).contains(&count), "{count} snapshots");
+}

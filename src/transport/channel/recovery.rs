@@ -4,6 +4,10 @@
 //! one later one has arrived and it is more than a round trip old. If nothing arrives any more, the
 //! probe timeout (PTO) expires. The sender then repeats one fragment, whose acknowledgement shows
 //! what else is missing.
+//!
+//! There is one deviation from the RFC. The probe timeout is at least 10 ms, and at least 5 ms more
+//! than a round trip (`round_trip`), where the RFC adds 1 ms and the peer's `max_ack_delay`. A peer
+//! announces no such delay, and on a busy host it waits some milliseconds for a core.
 
 use std::collections::VecDeque;
 

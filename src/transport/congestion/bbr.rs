@@ -9,6 +9,10 @@
 //!
 //! - `send_quantum` is not limited to 64 KB, because the timers of a node have steps of 1 ms.
 //! - A loss is never declared spurious, so there is no undo state.
+//!
+//! There is one deviation from the draft. ProbeRTT starts when `min_rtt` is 10 s old, as in version 1,
+//! and not after the `ProbeRTTInterval` of 5 s. So one filter serves both purposes, and the commits
+//! slow down half as often.
 
 use crate::types::ids::Time;
 use crate::types::rng::Rng;
