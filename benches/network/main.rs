@@ -67,8 +67,6 @@
 //!   --baseline FILE   also measures this build, without and with request ids
 //!   --peers FILE      compares with openraft, which runs the same store with its log on disk;
 //!                     `benches/peers/src/openraft/mod.rs` lists the work that it omits
-//!   --plot FILE       writes the commits per second with values of 64 bytes as SVG; cargo
-//!                     resolves a relative path from the folder `benches`
 //!   --buffer BYTES    replaces the default limit of 212,992 bytes
 //! ```
 //!
@@ -138,7 +136,6 @@ struct Options {
     baselines: Vec<PathBuf>,
     peers: Option<PathBuf>,
     production: bool,
-    plot: Option<PathBuf>,
     floor: bool,
     tcp: bool,
     udp: bool,
@@ -168,7 +165,6 @@ fn options() -> Result<Options, lexopt::Error> {
         baselines: Vec::new(),
         peers: None,
         production: false,
-        plot: None,
         floor: false,
         tcp: false,
         udp: false,
@@ -195,7 +191,6 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("baseline") => options.baselines.push(args.value()?.into()),
             Long("peers") => options.peers = Some(args.value()?.into()),
             Long("production") => options.production = true,
-            Long("plot") => options.plot = Some(args.value()?.into()),
             Long("data-dir") => options.data_dir = Some(args.value()?.into()),
             Long("ids") => options.settings.ids = true,
             Long("floor") => options.floor = true,
@@ -248,10 +243,6 @@ fn options() -> Result<Options, lexopt::Error> {
         return Err("--production cannot be combined with --machine, --inline, --follower, \
                     --queries, --one-down, --floor, --tcp, --udp, --together or --snapshot"
             .into());
-    }
-    let has_plotted_size = options.size.is_none_or(|size| size == report::PLOTTED_SIZE);
-    if options.plot.is_some() && !(options.production && has_plotted_size) {
-        return Err("--plot requires --production and the cases with values of 64 bytes".into());
     }
     Ok(options)
 }
@@ -344,12 +335,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     eprintln!();
     if options.production {
         let systems = systems.iter().map(|system| system.name.as_str()).collect();
-        let report = Report { systems, cases: &cases, figures: &figures };
-        report.print_table();
-        if let Some(file) = &options.plot {
-            std::fs::write(file, report.plot())
-                .map_err(|error| format!("cannot write {}: {error}", file.display()))?;
-        }
+        Report { systems, cases: &cases, figures: &figures }.print_table();
         return Ok(());
     }
     print_table(&systems, &cases, &figures);
@@ -470,7 +456,7 @@ fn start_production(
 ) -> Result<Vec<System>, Box<dyn Error>> {
     let buffer_bytes =
         options.settings.buffer_bytes.or(Some(production::DEFAULT_SOCKET_LIMIT_BYTES));
-    let mut builds = vec![(report::KONTIKI.to_string(), std::env::current_exe()?)];
+    let mut builds = vec![("kontiki".to_string(), std::env::current_exe()?)];
     for (index, program) in options.baselines.iter().enumerate() {
         let name = if index == 0 { "baseline".into() } else { format!("baseline{}", index + 1) };
         builds.push((name, program.clone()));
@@ -491,8 +477,8 @@ fn start_production(
     if let Some(program) = &options.peers {
         let mut command = Command::new(program);
         command.args(["hosts", "openraft/production", &network.namespaces()]);
-        command.arg(logs.join(report::OPENRAFT));
-        systems.push(System::spawn(report::OPENRAFT, vec![command])?);
+        command.arg(logs.join("openraft"));
+        systems.push(System::spawn("openraft", vec![command])?);
     }
     Ok(systems)
 }

@@ -11,7 +11,6 @@
 //!   --only TEXT     only the cases whose names contain this text
 //!   --baseline FILE compares with another build of this benchmark instead of other systems
 //!   --busy          with an endless loop on each core, like other programs on a shared host
-//!   --plots         creates the plots in benches/plots/*.svg instead of the table
 //!   --durable DIR   folder for logs on disk (default: the target folder)
 //! cargo bench --bench speed -- --test load     a single measurement with JSON output
 //! ```
@@ -25,7 +24,6 @@ mod counter;
 mod floor;
 mod measure;
 mod ours;
-mod plots;
 mod table;
 mod temp_dir;
 

@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 use lexopt::prelude::*;
 use serde_json::Value;
 
+use crate::busy_cores;
 use crate::ours::NAME;
-use crate::{busy_cores, plots};
 
 /// A measurement, and the systems for which it runs.
 struct Case {
@@ -28,7 +28,7 @@ struct Case {
 
 const FLOOR: &[&str] = &["floor", NAME];
 /// All systems, including the floor.
-pub const ALL: &[&str] =
+const ALL: &[&str] =
     &["floor", NAME, "openraft/tcp", "raft-rs/udp", "openraft/memory", "raft-rs/channels"];
 const ALL_BUT_FLOOR: &[&str] = ALL.split_at(1).1;
 const OURS: &[&str] = &[NAME];
@@ -107,29 +107,28 @@ const CASES: &[Case] = &[
     case(&[("read 1,000,000 entries of 32 B", "ms")], "recovery", OURS).durable(),
 ];
 
-pub struct TableOptions {
+struct TableOptions {
     quick: bool,
     busy: bool,
-    plots: bool,
     rounds: usize,
-    pub seconds: f64,
+    seconds: f64,
     peers: bool,
     /// Only the cases whose names contain this text are measured.
     only: String,
     /// Another build of this benchmark.
     baseline: Option<PathBuf>,
-    pub durable: PathBuf,
+    durable: PathBuf,
 }
 
 /// Paths of the programs that measure the systems.
-pub struct Programs {
+struct Programs {
     own: PathBuf,
     peers: Option<PathBuf>,
     has_etcd: bool,
 }
 
 impl Programs {
-    pub fn of(&self, system: &str) -> Option<&Path> {
+    fn of(&self, system: &str) -> Option<&Path> {
         match system {
             "floor" | NAME => Some(&self.own),
             "etcd" if !self.has_etcd => None,
@@ -143,7 +142,6 @@ fn options() -> Result<TableOptions, lexopt::Error> {
     let mut options = TableOptions {
         quick: false,
         busy: false,
-        plots: false,
         rounds: 5,
         seconds: 2.0,
         peers: true,
@@ -159,7 +157,6 @@ fn options() -> Result<TableOptions, lexopt::Error> {
                 options = TableOptions { quick: true, rounds: 1, seconds: 0.4, ..options };
             }
             Long("busy") => options.busy = true,
-            Long("plots") => options.plots = true,
             Long("rounds") => options.rounds = args.value()?.parse()?,
             Long("secs") => options.seconds = args.value()?.parse()?,
             Long("only") => options.only = args.value()?.string()?,
@@ -228,9 +225,6 @@ pub fn print() -> Result<(), Box<dyn Error>> {
         eprintln!("etcd is not installed, continuing without it");
     }
     let programs = Programs { own: std::env::current_exe()?, peers, has_etcd };
-    if options.plots {
-        return plots::draw(&options, &programs);
-    }
     let mut seen = Seen::new();
     for round in 1..=options.rounds {
         for (case_index, case) in chosen.iter().enumerate() {
@@ -306,7 +300,7 @@ fn run(
 }
 
 /// Runs a measurement and returns its results.
-pub fn lines_of(command: &mut Command) -> Result<Vec<Value>, Box<dyn Error>> {
+fn lines_of(command: &mut Command) -> Result<Vec<Value>, Box<dyn Error>> {
     let output = command.stderr(Stdio::null()).output()?;
     let text = String::from_utf8(output.stdout)?;
     let lines: Vec<Value> = text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;

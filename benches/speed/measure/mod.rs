@@ -10,9 +10,8 @@
 //! --test mem        memory for --entries (500000) of --size bytes
 //! --test catchup    time to catch up after missing --entries (1000000)
 //! --test recovery   time to read --entries (1000000, of 32 bytes) from disk
-//! --test growth     latency of one client while the log grows to --entries (1000000, of 32 bytes)
 //!   --peer NAME     the system to measure, for programs that support several
-//!   --snapshots     with log compaction, for mem, recovery and growth
+//!   --snapshots     with log compaction, for mem and recovery
 //!   --secs S        duration of a measurement in seconds (5)
 //!   --size N,N      size of a value in bytes (64 unless noted)
 //!   --nodes N       number of voters (3)

@@ -16,11 +16,10 @@ pub enum Test {
     Mem,
     CatchUp,
     Recovery,
-    Growth,
 }
 
 impl Test {
-    const NAMED: [(Test, &str); 9] = [
+    const NAMED: [(Test, &str); 8] = [
         (Test::Load, "load"),
         (Test::Threads, "threads"),
         (Test::Queries, "queries"),
@@ -29,7 +28,6 @@ impl Test {
         (Test::Mem, "mem"),
         (Test::CatchUp, "catchup"),
         (Test::Recovery, "recovery"),
-        (Test::Growth, "growth"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -56,7 +54,7 @@ pub struct Options {
     pub ids: bool,
     pub snapshot_every: Option<u64>,
     pub entries: u64,
-    /// Whether the logs are compacted in the tests `mem`, `recovery` and `growth`.
+    /// Whether the logs are compacted in the tests `mem` and `recovery`.
     pub snapshots: bool,
 }
 
@@ -117,7 +115,7 @@ impl Options {
         });
         // With larger entries, the log would exceed 64 MB and be compacted anyway.
         options.size = size.unwrap_or(match test {
-            Test::Recovery | Test::Growth => vec![32],
+            Test::Recovery => vec![32],
             _ => vec![64],
         });
         options.entries = entries.unwrap_or(match test {

@@ -1,5 +1,4 @@
-//! Measures the memory for long logs, the latency while a log grows, and the time to read a log
-//! from disk.
+//! Measures the memory for long logs, and the time to read a log from disk.
 
 use std::error::Error;
 use std::time::Instant;
@@ -7,7 +6,6 @@ use std::time::Instant;
 use kontiki::RaftNode;
 use serde_json::{Value, json};
 
-use super::loads::Commands;
 use super::{Cluster, NAME, value};
 use crate::measure::{self, Options};
 
@@ -71,25 +69,6 @@ pub fn memory(options: &Options) -> Result<(), Box<dyn Error>> {
         "bytes_per_entry_node": (each * 10.0).round() / 10.0,
     });
     measure::line(NAME, "mem", &rest);
-    Ok(())
-}
-
-/// Measures the latency of one client while the log grows.
-pub fn growth(options: &Options) -> Result<(), Box<dyn Error>> {
-    let size = options.size[0];
-    let cluster = Cluster::start(options, options.durable.as_deref(), &keys(options)?)?;
-    let node = &cluster.nodes[cluster.leader(None)?];
-    let mut last = 0;
-    for step in [1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000] {
-        if step > options.entries {
-            break;
-        }
-        last = fill(node, step.saturating_sub(last).max(1), size)?;
-        let sample = measure::closed_loop(&mut Commands::new(node, size), 1, options.seconds);
-        let us = |percent| sample.percentile(percent).as_nanos() as f64 / 1e3;
-        let rest = json!({"entries": last, "size": size, "p50_us": us(50.0), "p99_us": us(99.0)});
-        measure::line(NAME, "growth", &rest);
-    }
     Ok(())
 }
 

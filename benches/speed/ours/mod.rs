@@ -138,6 +138,5 @@ pub fn measure(options: &Options) -> Result<(), Box<dyn Error>> {
         Test::CatchUp => failures::catch_up(options),
         Test::Mem => logs::memory(options),
         Test::Recovery => logs::recovery(options),
-        Test::Growth => logs::growth(options),
     }
 }
