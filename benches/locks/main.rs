@@ -1,8 +1,6 @@
 //! Measures the locks and watches of `kontiki::shared`: `cargo bench --bench locks`.
 //!
 //! ```text
-//!   --peers FILE    program of `benches/peers`: compares with three servers of etcd, which must be
-//!                   installed
 //!   --rounds N      number of rounds (default: 5)
 //!   --secs S        duration of each measurement in seconds (default: 3)
 //!   --durable DIR   folder for the logs (default: the target folder)
@@ -10,7 +8,8 @@
 //!
 //! Three nodes run in processes of their own, on loopback, with their logs on disk. They have the
 //! default settings and `"tick_ms": 100`. The cases take turns, and the tables contain the medians of
-//! the rounds. A ratio is the median of the ratios in each round.
+//! the rounds. A ratio is the median of the ratios in each round. `benches/peers/src/shared` compares
+//! the locks with those of other systems.
 
 mod member;
 #[path = "../speed/temp_dir.rs"]
@@ -67,7 +66,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // This closes the input. After a kill, the servers of etcd would continue to run.
+        // This closes the input, which ends the process.
         let _ = self.child.wait();
     }
 }
@@ -145,30 +144,20 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
-fn print_lock_rates(
-    cluster: &mut Cluster,
-    mut etcd: Option<Process>,
-    rounds: usize,
-    seconds: f64,
-) -> Result<(), BoxError> {
+fn print_lock_rates(cluster: &mut Cluster, rounds: usize, seconds: f64) -> Result<(), BoxError> {
     let remote = SharedClient::remote(&cluster.remote);
     let mut rates = Vec::new();
     for _ in 0..rounds {
         cluster.settle()?;
-        let mut round = vec![
+        rates.push([
             cluster.members[LEADER].ask("locks", seconds)?,
             cluster.members[FOLLOWER].ask("locks", seconds)?,
             member::lock_rate(&remote, Duration::from_secs_f64(seconds))?,
-        ];
-        round.extend(etcd.as_mut().map(|etcd| etcd.ask("locks", seconds)).transpose()?);
-        rates.push(round);
+        ]);
     }
-    println!("uncontended lock and unlock   per second   ratio to etcd");
-    let cases = ["at the leader", "at a follower", "remote client", "etcd, client of the leader"];
-    for (case, name) in cases.iter().enumerate().take(rates[0].len()) {
-        let rate = median(rates.iter().map(|round| round[case]));
-        let ratio = etcd.as_ref().map(|_| median(rates.iter().map(|it| it[case] / it[3])));
-        println!("{name:27} {rate:12.0} {:>15}", ratio.map_or("-".into(), |it| format!("{it:.2}")));
+    println!("uncontended lock and unlock   per second");
+    for (case, name) in ["at the leader", "at a follower", "remote client"].iter().enumerate() {
+        println!("{name:27} {:12.0}", median(rates.iter().map(|round| round[case])));
     }
     Ok(())
 }
@@ -212,14 +201,13 @@ fn main() -> Result<(), BoxError> {
     {
         return member::run(config, name);
     }
-    let (mut peers, mut rounds, mut seconds) = (None, 5, 3.0);
+    let (mut rounds, mut seconds) = (5, 3.0);
     let mut durable = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
         match arg {
             // Cargo passes this argument to each benchmark.
             Long("bench") => {}
-            Long("peers") => peers = Some(args.value()?),
             Long("rounds") => rounds = args.value()?.parse()?,
             Long("secs") => seconds = args.value()?.parse()?,
             Long("durable") => durable = args.value()?.into(),
@@ -230,12 +218,8 @@ fn main() -> Result<(), BoxError> {
         return Err("--rounds must be at least 1, and --secs 0.01 to 3600".into());
     }
     let folder = TempDir::below(&durable)?;
-    let etcd = peers.map(|it| Process::spawn(Command::new(it).arg("locks").arg(folder.path())));
-    let mut etcd = etcd.transpose()?;
-    // The start of the servers must not slow down the first round.
-    etcd.iter_mut().try_for_each(|etcd| etcd.ask("locks", 0.05).map(drop))?;
     let mut cluster = Cluster::start(folder.path())?;
-    print_lock_rates(&mut cluster, etcd, rounds, seconds)?;
+    print_lock_rates(&mut cluster, rounds, seconds)?;
     print_take_overs(&mut cluster, rounds)?;
     print_writes(&mut cluster, rounds, seconds)
 }
