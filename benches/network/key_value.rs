@@ -1,11 +1,13 @@
-//! The commands and the state of `--production`. Kontiki and openraft use the same types.
+//! The typed key-value store of `--production` and of `peers shared`. Kontiki and openraft use the
+//! same types.
 
 use std::collections::HashMap;
 
+use kontiki::{Entry, Fatal, Replicated};
 use serde::{Deserialize, Serialize};
 
 /// Number of different keys.
-const KEYS: u64 = 1_000;
+pub const KEYS: u64 = 1_000;
 
 #[derive(Serialize, Deserialize)]
 pub enum Command {
@@ -37,5 +39,14 @@ impl Store {
         let item = self.0.entry(key).or_default();
         *item = Item { version: item.version + 1, value };
         item.version
+    }
+}
+
+impl Replicated for Store {
+    type Command = Command;
+    type Reply = u64;
+
+    fn apply(&mut self, command: Command, _: &Entry) -> Result<u64, Fatal> {
+        Ok(self.execute(command))
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use kontiki::{Config, Entry, Fatal, PendingReply, RaftNode, Replicated};
+use kontiki::{Config, PendingReply, RaftNode};
 use serde_json::json;
 
 use crate::key_value::{Command, Store};
@@ -17,15 +17,6 @@ use crate::node::{self, Settings};
 /// this limit and then doubles it. A request of this size therefore gives the same buffers on a
 /// host with higher limits.
 pub const DEFAULT_SOCKET_LIMIT_BYTES: usize = 212_992;
-
-impl Replicated for Store {
-    type Command = Command;
-    type Reply = u64;
-
-    fn apply(&mut self, command: Command, _: &Entry) -> Result<u64, Fatal> {
-        Ok(self.execute(command))
-    }
-}
 
 /// A client that sends commands to the node in its process.
 struct StoreClient {

@@ -73,7 +73,7 @@ pub trait Cluster: Sized + Sync {
 }
 
 /// Repeats `get` until it returns a value. Panics with `message` after `TIMEOUT`.
-fn until<T>(message: &str, mut get: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(message: &str, mut get: impl FnMut() -> Option<T>) -> T {
     let since = Instant::now();
     loop {
         match get() {

@@ -1,9 +1,9 @@
 //! etcd, a separate service that programs can use instead of a library. It runs as several server
 //! processes, and the client sends its requests over gRPC. Requires the program `etcd`.
 //!
-//! The servers have their default settings. Each request overwrites the same key, as in the
-//! benchmark of etcd. All requests go through one connection to the leader. The measured CPU time is
-//! that of the client.
+//! The servers have their default settings. With `--test`, each request overwrites the same key, as
+//! in the benchmark of etcd. All requests go through one connection to the leader. The measured CPU
+//! time is that of the client.
 //!
 //! The test `failover` mostly measures a timeout: a request that a follower has forwarded to a
 //! stopped leader fails only after 7 s.
@@ -11,7 +11,6 @@
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
 
 use bytes::Bytes;
 use oneshot::Receiver;
@@ -43,6 +42,26 @@ struct ResponseHeader {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
+
+/// Without further fields, it reads one key and is linearizable.
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    key: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+/// The number is from `kv.proto`.
+#[derive(Clone, PartialEq, prost::Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct StatusRequest {}
@@ -155,12 +174,9 @@ impl Cluster for Servers {
 
     fn propose(&self, node: usize, value: Bytes) -> Receiver<()> {
         let (sender, receiver) = oneshot::channel();
-        let channel = self.channels[node].clone();
+        let client = self.client(node);
         self.runtime.spawn(async move {
-            let request = PutRequest { key: Bytes::from_static(b"key"), value };
-            let response: Result<PutResponse, _> =
-                call(channel, "/etcdserverpb.KV/Put", request).await;
-            if response.is_ok() {
+            if client.put(Bytes::from_static(b"key"), value).await.is_ok() {
                 // The client may have ended.
                 let _ = sender.send(());
             }
@@ -189,6 +205,14 @@ impl Cluster for Servers {
 }
 
 impl Servers {
+    pub fn runtime(&self) -> &Runtime {
+        &self.runtime
+    }
+
+    pub fn client(&self, node: usize) -> Client {
+        Client(self.channels[node].clone())
+    }
+
     fn status(&self, node: usize) -> Option<StatusResponse> {
         let channel = self.channels[node].clone();
         self.runtime
@@ -206,33 +230,36 @@ impl Drop for Servers {
     }
 }
 
-/// For each input line `locks SECONDS`, takes and releases a free lock at the leader for this time,
-/// and prints the pairs per second. All locks use one lease, which needs no renewal.
-pub fn serve_locks(folder: &Path) -> Outcome<()> {
-    let servers = Servers::begin(3, true, Some(folder))?;
-    let leader = || servers.channels[servers.leader()].clone();
-    let request = LeaseGrantRequest { ttl: 24 * 60 * 60 };
-    let grant = call(leader(), "/etcdserverpb.Lease/LeaseGrant", request);
-    let LeaseGrantResponse { id: lease } = servers.runtime.block_on(grant)?;
-    for line in std::io::stdin().lines() {
-        let seconds = line?.strip_prefix("locks ").ok_or("expected: locks SECONDS")?.parse()?;
-        // A task avoids a change of threads for each request.
-        let task = servers.runtime.spawn(lock_rate(leader(), lease, seconds));
-        println!("{}", servers.runtime.block_on(task)??);
-    }
-    Ok(())
-}
+/// A client of one server. Its clones share the connection.
+#[derive(Clone)]
+pub struct Client(Channel);
 
-async fn lock_rate(channel: Channel, lease: i64, seconds: f64) -> Result<f64, Status> {
-    let (start, mut count) = (Instant::now(), 0);
-    while start.elapsed().as_secs_f64() < seconds {
-        let request = LockRequest { name: Bytes::from_static(b"free"), lease };
-        let LockResponse { key } = call(channel.clone(), "/v3lockpb.Lock/Lock", request).await?;
-        let UnlockResponse {} =
-            call(channel.clone(), "/v3lockpb.Lock/Unlock", UnlockRequest { key }).await?;
-        count += 1;
+impl Client {
+    pub async fn put(self, key: Bytes, value: Bytes) -> Result<(), Status> {
+        let request = PutRequest { key, value };
+        call(self.0, "/etcdserverpb.KV/Put", request).await.map(|PutResponse {}| ())
     }
-    Ok(f64::from(count) / start.elapsed().as_secs_f64())
+
+    pub async fn get(self, key: Bytes) -> Result<Option<Bytes>, Status> {
+        let RangeResponse { mut kvs } =
+            call(self.0, "/etcdserverpb.KV/Range", RangeRequest { key }).await?;
+        Ok(kvs.pop().map(|item| item.value))
+    }
+
+    /// Returns the id of a new lease. It lasts for a day, so it needs no renewal.
+    pub async fn grant_lease(self) -> Result<i64, Status> {
+        let request = LeaseGrantRequest { ttl: 24 * 60 * 60 };
+        let LeaseGrantResponse { id } =
+            call(self.0, "/etcdserverpb.Lease/LeaseGrant", request).await?;
+        Ok(id)
+    }
+
+    pub async fn lock_and_unlock(self, name: Bytes, lease: i64) -> Result<(), Status> {
+        let request = LockRequest { name, lease };
+        let LockResponse { key } = call(self.0.clone(), "/v3lockpb.Lock/Lock", request).await?;
+        let request = UnlockRequest { key };
+        call(self.0, "/v3lockpb.Lock/Unlock", request).await.map(|UnlockResponse {}| ())
+    }
 }
 
 async fn call<Q, R>(channel: Channel, method: &'static str, request: Q) -> Result<R, Status>

@@ -8,8 +8,10 @@
 //!
 //! `peers hosts NAME PREFIX` is used by the benchmark `network`. Each node then communicates from a
 //! network namespace of its own. `peers hosts openraft/production PREFIX DIR` runs a key-value
-//! store with its files in `DIR`, for `--production`. `peers locks DIR` is used by the benchmark
-//! `locks`, and runs etcd with its files in `DIR`.
+//! store with its files in `DIR`, for `--production`.
+//!
+//! `peers shared` is a complete benchmark. It compares the maps and locks of Kontiki with hiqlite
+//! and etcd, and is described in `shared/mod.rs`. The rest of this comment does not apply to it.
 //!
 //! | name | library | between the nodes |
 //! |---|---|---|
@@ -33,6 +35,7 @@ mod key_value;
 mod measure;
 mod openraft;
 mod raft_rs;
+mod shared;
 #[path = "../../speed/temp_dir.rs"]
 mod temp_dir;
 mod tests;
@@ -70,10 +73,8 @@ fn run() -> cluster::Outcome<()> {
             }
         };
     }
-    if let [command, folder] = &args[..]
-        && command == "locks"
-    {
-        return etcd::serve_locks(Path::new(folder));
+    if args.first().is_some_and(|command| command == "shared") {
+        return shared::run(lexopt::Parser::from_args(&args[1..]));
     }
     let options =
         Options::parse(lexopt::Parser::from_env())?.ok_or("--test and --peer are required")?;
