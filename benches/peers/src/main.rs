@@ -10,7 +10,7 @@
 //! network namespace of its own. `peers hosts openraft/production PREFIX DIR` runs a key-value
 //! store with its files in `DIR`, for `--production`.
 //!
-//! `peers shared` is a complete benchmark. It compares the maps and locks of Kontiki with hiqlite
+//! `peers shared` needs the feature `shared`. It compares the maps and locks of Kontiki with hiqlite
 //! and etcd, and is described in `shared/mod.rs`. The rest of this comment does not apply to it.
 //!
 //! | name | library | between the nodes |
@@ -35,6 +35,7 @@ mod key_value;
 mod measure;
 mod openraft;
 mod raft_rs;
+#[cfg(feature = "shared")]
 mod shared;
 #[path = "../../speed/temp_dir.rs"]
 mod temp_dir;
@@ -73,6 +74,7 @@ fn run() -> cluster::Outcome<()> {
             }
         };
     }
+    #[cfg(feature = "shared")]
     if args.first().is_some_and(|command| command == "shared") {
         return shared::run(lexopt::Parser::from_args(&args[1..]));
     }
