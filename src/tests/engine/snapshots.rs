@@ -176,7 +176,7 @@ fn with_a_snapshot_due() -> Engine<u64> {
     cluster.request_together(0, (0..100).map(|number| json!(number)));
     cluster.wait_for_answers(SECOND);
     let mut engine = cluster.nodes.remove(0);
-    *engine.snapshotter_mut() = Snapshotter::new(40, None, NodeId(8), None);
+    *engine.snapshotter_mut() = Snapshotter::new(40, 0, None, NodeId(8), None);
     engine
 }
 
@@ -260,7 +260,7 @@ fn entries_that_the_state_machine_has_already_applied_do_not_count_for_its_speed
         Vec::new(),
     );
     (*engine.applier_mut(), *engine.applying_index_mut()) = (Applier::elsewhere(&rsm), Index(0));
-    *engine.snapshotter_mut() = Snapshotter::new(1_000, None, NodeId(8), None);
+    *engine.snapshotter_mut() = Snapshotter::new(1_000, 0, None, NodeId(8), None);
     let (room, mut output) = (engine.pace().room(), EngineOutput::default());
     engine.flush_job(&mut output, Time(0));
     let mut job = output.job.take().unwrap();
