@@ -202,7 +202,8 @@ impl Snapshotter {
             if self.is_persistent { self.incomplete_bytes } else { self.snapshot_bytes };
         let exceeds = |value: u64, limit: u64| value >= (limit * self.fraction).div_ceil(16);
         let entries = index.0.saturating_sub(self.covered.0);
-        let has_enough_entries = exceeds(entries, self.interval_entries) && now >= self.paused_until;
+        let has_enough_entries =
+            exceeds(entries, self.interval_entries) && now >= self.paused_until;
         let is_worthwhile =
             snapshot_bytes < LARGE_BYTES.get() || exceeds(self.log_bytes, snapshot_bytes / 2);
         let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.get().max(snapshot_bytes));

@@ -27,6 +27,7 @@
 //! modules.
 
 mod cluster;
+#[cfg_attr(not(feature = "shared"), allow(dead_code))] // reads and locks are only for `shared`
 mod etcd;
 #[path = "../../network/key_value.rs"]
 mod key_value;
