@@ -2,6 +2,7 @@ import contextlib
 import os
 import socket
 import time
+import uuid
 from pathlib import Path
 
 from kontiki_raft import Fatal, Replicated, command, query
@@ -40,6 +41,23 @@ class Stock(Replicated):
     @query
     def everything(self):
         return self.items
+
+
+class Users(Replicated):
+    def __init__(self):
+        self.users = {}
+
+    @command
+    def add(self, key):
+        self.users[key] = "ann"
+
+    @command
+    def add_any(self):
+        self.users[uuid.uuid4().hex] = "ann"
+
+    @query
+    def get(self, key):
+        return self.users.setdefault(key, None)
 
 
 def free_ports(count):

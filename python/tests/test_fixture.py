@@ -4,30 +4,12 @@ import asyncio
 import pickle
 import subprocess
 import sys
-import uuid
 from pathlib import Path
 
 import pytest
-from support import Stock
+from support import Stock, Users
 
-from kontiki_raft import Replicated, command, query
-
-
-class Users(Replicated):
-    def __init__(self):
-        self.users = {}
-
-    @command
-    def add(self, key):
-        self.users[key] = "ann"
-
-    @command
-    def add_any(self):
-        self.users[uuid.uuid4().hex] = "ann"
-
-    @query
-    def get(self, key):
-        return self.users.setdefault(key, None)
+from kontiki_raft import Replicated, command
 
 
 class Pickled(Replicated):
@@ -86,7 +68,7 @@ def test_a_snapshot_that_lacks_an_attribute_is_found(replicated):
 
 
 def test_a_call_that_nobody_waits_for_fails_the_end_of_the_test(tmp_path):
-    test = "from test_fixture import Users\ndef test(replicated): replicated(Users).add(1)"
+    test = "from support import Users\ndef test(replicated): replicated(Users).add(1)"
     (tmp_path / "test_user.py").write_text(test)
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", tmp_path]
     result = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)

@@ -5,7 +5,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import Stock, eventually
+from support import Stock, Users, eventually
 
 from kontiki_raft import (
     Client,
@@ -16,10 +16,8 @@ from kontiki_raft import (
     RaftNode,
     Refused,
     Remote,
-    Replicated,
     SharedClient,
     command,
-    query,
 )
 
 
@@ -144,19 +142,6 @@ def test_close_counts_a_failure_that_was_logged_earlier(config, node, caplog):
 def test_the_exit_reports_an_exception_that_nobody_has_read(spawn, source):
     errors = spawn(PRELUDE + "stock.take('nails')", source).communicate(timeout=60)[1]
     assert "the call take, which has failed" in errors
-
-
-class Users(Replicated):
-    def __init__(self):
-        self.users = {}
-
-    @command
-    def add(self, key):
-        self.users[key] = "ann"
-
-    @query
-    def get(self, key):
-        return self.users.setdefault(key, None)
 
 
 @pytest.mark.parametrize(

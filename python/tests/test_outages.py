@@ -52,7 +52,12 @@ def test_a_loop_raises_with_a_timeout_and_after_its_node_has_stopped(nodes, capl
     assert (raised.value.kind, raised.value.is_outage) == ("stopped", False)
 
 
-def test_a_key_is_held_again_after_an_outage_and_ends_with_its_loop(nodes):
+def test_a_key_is_held_again_after_an_outage_and_ends_with_its_loop(nodes, caplog):
+    def end_the_outage():
+        eventually(lambda: "still waiting for the key 'web'" in caplog.text)
+        for node in nodes[1:]:
+            node.start()
+
     services, tokens = SharedClient(nodes[0]).map("services"), []
     for key in services.keep_holding("web", "10.0.0.1"):
         tokens.append(key.token)
@@ -61,8 +66,7 @@ def test_a_key_is_held_again_after_an_outage_and_ends_with_its_loop(nodes):
             break
         stop(nodes[1:])
         key.lost().wait(timeout=40)
-        for node in nodes[1:]:
-            node.start()
+        threading.Thread(target=end_the_outage, daemon=True).start()
     assert tokens[0] < tokens[1]
     eventually(lambda: "web" not in services)
 
