@@ -23,7 +23,7 @@ _FOREIGN_OPTIONS = frozenset(["sync", "callback", "timeout"])
 
 
 class _Client:
-    """mypy would ignore the `__new__` of a class that also has this `__init__`."""
+    """Implements `Client`. In one class, mypy would prefer `__init__` to the typed `__new__`."""
 
     def __init__(
         self,

@@ -118,7 +118,7 @@ def _wait_in_greenlet(call: _native.Call, seconds: float) -> Any:
 
 
 class _PendingClaim(Pending[T]):
-    """A wait for a lock, a job or a key. It ends if it is interrupted, or nobody would release."""
+    """A wait for a lock, a job or a key. An interruption ends it, and releases its claim."""
 
     __slots__ = ("_client",)
 
