@@ -17,6 +17,9 @@ pub(crate) const PREFERRED_LEADS: Property =
 
 /// Time for which a worker is cut off at most. It is longer than `Scenario::remove_after_us`.
 const MAX_CUT_OFF_US: u64 = 3 * SECOND;
+/// Time between two challenges from one learner to another. A worker whose only contact is a learner
+/// that has moved reaches it with the second one.
+const LEARNER_INTERVAL_US: u64 = 8 * SECOND;
 /// Covers the time for which a transfer holds, and the pauses after three failed handovers.
 const MAX_HANDOVER_US: u64 = 120 * SECOND;
 
@@ -60,14 +63,20 @@ pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
         }
         let is_contact = |node: &usize| *node != worker && role_of(*node).is_some();
         let contacts: Vec<usize> = (0..world.nodes.len()).filter(is_contact).collect();
-        world.nodes[worker].only_peer = Some(*world.rng.pick(&contacts));
+        let learners = Vec::from_iter(
+            contacts.iter().copied().filter(|it| role_of(*it) == Some(MemberRole::Learner)),
+        );
+        let contact = *world.rng.pick(&contacts);
+        let is_slow = learners.contains(&contact) && world.sites[contact] as usize != contact;
+        let delay_us = if is_slow { LEARNER_INTERVAL_US } else { 0 };
+        world.nodes[worker].only_peer = Some(contact);
         world.stop(worker)?;
         if world.rng.permille(500) {
             world.lose_log(worker);
             world.nodes[worker].machine_storage = Default::default();
         }
         world.start(worker)?;
-        await_join(world, worker)?;
+        await_join(world, worker, delay_us)?;
         if world.scenario.remove_after_us().is_some() {
             // Until it is up, the worker still asks to join as a new one.
             let is_up = |world: &SimWorld| {
@@ -79,15 +88,17 @@ pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
             let is_removed = |world: &SimWorld| !members::is_member(world, worker);
             world.run_until_true(world.now + MAX_CUT_OFF_US, is_removed)?;
             world.network.restore_all_links();
-            await_join(world, worker)?;
+            await_join(world, worker, delay_us)?;
         }
     }
     Ok(())
 }
 
-fn await_join(world: &mut SimWorld, worker: usize) -> StepResult {
-    let limit_us =
-        MAX_RECOVERY_US + max_snapshot_pause_us(world) + world.name_service.max_recovery_us();
+fn await_join(world: &mut SimWorld, worker: usize, delay_us: u64) -> StepResult {
+    let limit_us = MAX_RECOVERY_US
+        + delay_us
+        + max_snapshot_pause_us(world)
+        + world.name_service.max_recovery_us();
     let has_joined = |world: &SimWorld| members::is_member(world, worker) && world.is_settled();
     if world.run_until_true(world.now + limit_us, has_joined)? {
         return Ok(());

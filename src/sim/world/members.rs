@@ -81,7 +81,18 @@ pub(in crate::sim) fn has_majority(world: &SimWorld) -> bool {
 pub(in crate::sim) fn can_stay_down(world: &SimWorld, node_index: usize) -> bool {
     let mut node_ids = unusable_logs(world);
     node_ids.insert(world.nodes[node_index].node_id);
-    has_majority_without(world, &node_ids)
+    has_majority_without(world, &node_ids) && !blocks_a_worker(world, node_index)
+}
+
+/// Returns whether a membership lists this node at an address that another node, a worker, has now.
+/// The worker is refused until this node has returned at its new address.
+fn blocks_a_worker(world: &SimWorld, node_index: usize) -> bool {
+    let name = &world.nodes[node_index].name;
+    let memberships = logged_memberships(world);
+    world.scenario.workers().filter(|worker| *worker != node_index).any(|worker| {
+        let address = world.peer_config(worker, world.sites[worker]).address;
+        memberships.iter().filter_map(|it| it.named(name)).any(|it| it.address == address)
+    })
 }
 
 /// Returns whether a node can lose its log now.
