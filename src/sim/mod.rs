@@ -276,6 +276,7 @@ impl Simulation {
             max_client_pause_us: *rng.pick(&[2_000, 20_000, 100_000]),
             load: if rng.permille(200) { Load::Newest } else { Load::Cells },
             snapshot_every: *rng.pick(&[4, 20, 100, 10_000]),
+            snapshot_pause_us: *SimRng::new(seed ^ 0x0009_a05e).pick(&[0, 0, 0, 1_000_000]),
             session_span: SESSION_SPAN,
             tick_us: seed.is_multiple_of(2).then_some(100_000),
             // A snapshot of more than 60 KB is sent in several messages.
@@ -417,7 +418,7 @@ impl Simulation {
     /// If the number is 0.
     pub fn snapshot_every(mut self, entries: u64) -> Simulation {
         assert!(entries > 0, "the snapshot interval must not be 0");
-        self.scenario.snapshot_every = entries;
+        (self.scenario.snapshot_every, self.scenario.snapshot_pause_us) = (entries, 0);
         self
     }
 
@@ -546,6 +547,7 @@ impl Simulation {
         let disks = if disks { "disks" } else { "no disks" };
         let encrypted = if sealed { "encrypted " } else { "" };
         let datagrams = if loopback { "loopback datagrams" } else { "network datagrams" };
+        let pause = if self.scenario.snapshot_pause_us > 0 { " with pauses" } else { "" };
         let remote = match self.scenario.remote_client_count() {
             0 => String::new(),
             count => format!(" ({count} remote)"),
@@ -553,7 +555,7 @@ impl Simulation {
         format!(
             "{voters} voters, {learners} learners, {spares} spares, {disks}, {machines}\
              {encrypted}{datagrams}, {clients} clients{remote}, a snapshot every {snapshot_every} \
-             entries"
+             entries{pause}"
         )
     }
 

@@ -78,6 +78,8 @@ pub(crate) struct Scenario {
     pub(crate) request_timeout_us: u64,
     /// Number of entries after which a node takes a snapshot.
     pub(crate) snapshot_every: u64,
+    /// Minimum time before this number of entries causes the next snapshot, in microseconds.
+    pub(crate) snapshot_pause_us: u64,
     /// Number of client entries after which an unused session expires. Nodes do not renew their
     /// sessions earlier because of a short span.
     pub(crate) session_span: u64,
@@ -154,6 +156,7 @@ impl Scenario {
         Scenario {
             session_span: 40,
             snapshot_every: 4,
+            snapshot_pause_us: 0,
             request_timeout_us: 10_000_000,
             clients: 24,
             max_client_pause_us: 100_000,

@@ -135,7 +135,7 @@ impl SimWorld {
             },
             request_timeout_us: self.scenario.request_timeout_us,
             snapshot_every: self.scenario.snapshot_every,
-            snapshot_pause_us: if self.scenario.snapshot_every == 100 { 1_000_000 } else { 0 },
+            snapshot_pause_us: self.scenario.snapshot_pause_us,
             tick_us: self.scenario.tick_us,
             compare_every_us: self.scenario.compare_every_us(),
             snapshot_part_bytes: 1_000,
