@@ -15,7 +15,8 @@
 //! - In memory, all nodes share one thread. With 1,024 outstanding requests, this is about 15 %
 //!   faster than a runtime with several threads. Over TCP, the nodes share two threads.
 //! - Logging (`tracing`) is disabled at compile time, which makes commits 15 to 20 % faster.
-//! - A snapshot is created every 10,000 entries, and the same number of entries is kept before it.
+//! - Like Kontiki, a node creates a snapshot after 10,000 entries, but at most once a second. The
+//!   same number of entries is kept before it.
 //!   A follower receives entries instead of a snapshot if the log still contains them.
 //!
 //! These changes had no measurable effect: `broadcast_submitted_on_append`,
@@ -41,7 +42,7 @@
 //! - A reply is not encoded or stored. The client only learns that its command was applied.
 //! - They never read their files, and cannot recover from them. Entries are read from memory. The
 //!   log file is overwritten in a circle, even if no snapshot covers the old entries yet.
-//! - Snapshots have no checksum, and are not decoded as a check. Only the number of entries
+//! - Snapshots have no checksum, and are not decoded as a check. The size of the log never
 //!   triggers them, so there are fewer of them with large values.
 //! - All nodes run in one process and share the two threads of the runtime, which also apply the
 //!   commands. Each node has a thread for its log.
@@ -58,6 +59,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::FutureExt;
@@ -99,6 +101,8 @@ where
 
 pub struct Nodes<T> {
     config: Arc<Config>,
+    /// Whether the nodes create snapshots.
+    compacts: bool,
     transport: T,
     /// The folder for the files of all nodes. With a folder, the nodes run the key-value store.
     folder: Option<PathBuf>,
@@ -131,7 +135,23 @@ impl<T: Transport> Nodes<T> {
         let raft = Raft::new(node, config, network, log.clone(), machine);
         let raft = self.runtime.block_on(raft)?;
         self.transport.up(node, raft.clone(), self.runtime.handle());
+        if self.compacts {
+            self.runtime.spawn(compact(raft.clone()));
+        }
         Ok(Node { raft, log, snapshots })
+    }
+}
+
+/// Triggers a snapshot each second if the log has grown enough. No policy of openraft has a pause.
+async fn compact(raft: Raft) {
+    let mut covered = 0;
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let applied = raft.metrics().borrow_watched().last_applied.map_or(0, |it| it.index);
+        if applied >= covered + KEPT_ENTRIES {
+            covered = applied;
+            let Ok(()) = raft.trigger().snapshot().await else { return };
+        }
     }
 }
 
@@ -151,19 +171,22 @@ impl<T: Transport> Cluster for Nodes<T> {
         let config = Config {
             max_payload_entries: 1_024,
             purge_batch_size: 1_024,
-            snapshot_policy: if compacts {
-                SnapshotPolicy::LogsSinceLast(KEPT_ENTRIES)
-            } else {
-                SnapshotPolicy::Never
-            },
+            snapshot_policy: SnapshotPolicy::Never, // `compact` triggers them
             max_in_snapshot_log_to_keep: KEPT_ENTRIES,
             replication_lag_threshold: 10 * KEPT_ENTRIES,
             ..Config::default()
         };
         let config = Arc::new(config.validate()?);
         let folder = folder.map(Path::to_path_buf);
-        let mut cluster =
-            Nodes { config, transport, folder, nodes: Vec::new(), runtime, _running: running };
+        let mut cluster = Nodes {
+            config,
+            compacts,
+            transport,
+            folder,
+            nodes: Vec::new(),
+            runtime,
+            _running: running,
+        };
         for node in 0..nodes as u64 {
             let log = Log::new(cluster.folder_of(node).as_deref())?;
             let started = cluster.run(node, log, Snapshots::default())?;
