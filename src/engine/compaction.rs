@@ -101,8 +101,8 @@ pub(crate) struct Snapshotter {
     requested: Index,
     /// Size of the entries that were applied since the last snapshot was requested or restored.
     log_bytes: u64,
-    /// `covered` and `log_bytes` before this request.
-    before_request: (Index, u64),
+    /// `covered`, `log_bytes` and `paused_until` before this request.
+    before_request: (Index, u64, Time),
     /// When to request a snapshot again, after the last one has failed.
     retry_at: Option<Time>,
     /// Snapshots for other members are not requested before this time. It is set after a failure.
@@ -149,9 +149,9 @@ enum SnapshotStage {
 }
 
 impl Snapshotter {
-    /// Creates a snapshotter that takes a snapshot every `interval_entries` entries, or after
-    /// `interval_bytes` bytes of them. `latest` is the snapshot with which the node starts, if there
-    /// is one.
+    /// Creates a snapshotter that takes a snapshot every `interval_entries` entries with pauses of at
+    /// least `pause_us`, or after `interval_bytes` bytes of them. `latest` is the snapshot with which
+    /// the node starts, if there is one.
     pub(crate) fn new(
         interval_entries: u64,
         pause_us: u64,
@@ -169,7 +169,7 @@ impl Snapshotter {
             snapshot_bytes: latest.map_or(0, |latest| latest.id.length),
             requested: Index(0),
             log_bytes: 0,
-            before_request: (Index(0), 0),
+            before_request: (Index(0), 0, Time(0)),
             retry_at: None,
             complete_at: Time(0),
             is_for_member: false,
@@ -250,9 +250,9 @@ impl Snapshotter {
     pub(crate) fn on_requested(&mut self, index: Index, now: Time) {
         (self.retry_at, self.requested_at) = (None, Some(now));
         (self.stage, self.requested) = (SnapshotStage::Requested, index);
+        self.before_request = (self.covered, self.log_bytes, self.paused_until);
         // The pause keeps the nodes apart, too, so it is longer for a smaller fraction.
         self.paused_until = now.plus(self.pause_us * 16 / self.fraction);
-        self.before_request = (self.covered, self.log_bytes);
         (self.covered, self.log_bytes) = (index, 0);
     }
 
@@ -267,8 +267,9 @@ impl Snapshotter {
     /// one.
     fn forget_request(&mut self) {
         if self.covered == self.requested {
-            self.covered = self.before_request.0;
-            self.log_bytes += self.before_request.1;
+            let (covered, log_bytes, paused_until) = self.before_request;
+            (self.covered, self.paused_until) = (covered, paused_until);
+            self.log_bytes += log_bytes;
         }
     }
 
@@ -678,7 +679,7 @@ mod tests {
     /// the regular snapshot.
     #[test]
     fn failed_snapshots_for_members_do_not_postpone_the_regular_one() {
-        let mut small = snapshotter(100, 1_000, 500);
+        let mut small = Snapshotter { pause_us: 1_000, ..snapshotter(100, 1_000, 500) };
         for index in [1_050, 1_099] {
             assert!(!small.is_due(Index(index), false, Time(0)));
             small.on_requested(Index(index), Time(0));

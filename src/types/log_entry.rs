@@ -41,16 +41,18 @@ impl Payload {
     }
 }
 
-// The log can contain hundreds of thousands of entries, so their size matters.
+/// Size of an entry without its content. The log can contain hundreds of thousands of entries, so
+/// this size matters.
+const SLOT_BYTES: usize = 40;
 #[cfg(target_pointer_width = "64")]
-const _: () = assert!(size_of::<LogEntry>() <= 40);
+const _: () = assert!(size_of::<LogEntry>() <= SLOT_BYTES);
 
 impl LogEntry {
     /// Returns the approximate memory that the entry needs on a node, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
         match &self.payload {
-            Payload::Client(_) => self.size_bytes(),
+            Payload::Client(bytes) => bytes.len() + SLOT_BYTES,
             Payload::Internal(entry) => entry.memory_bytes(),
         }
     }

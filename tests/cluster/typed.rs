@@ -320,7 +320,7 @@ fn node_with_an_infinite_initial_state_can_be_restarted() {
 
 /// The library does not know whether the state is new, or shared with the previous run.
 #[test]
-fn an_initial_state_that_cannot_be_saved_causes_a_warning_at_the_restart() {
+fn an_initial_state_that_cannot_be_saved_causes_warnings_at_the_start_and_the_restart() {
     #[derive(Serialize, Deserialize)]
     struct Patch(Option<Option<u8>>);
     impl Replicated for Patch {
@@ -332,6 +332,8 @@ fn an_initial_state_that_cannot_be_saved_causes_a_warning_at_the_restart() {
     }
     captured_log();
     let node = single(|config| config.state_machine(|_| Patch(Some(None))));
+    let is_warning = |line: &str| line.contains("single: the initial state cannot be saved");
+    assert!(captured_log().iter().any(|(_, line)| is_warning(line)));
     node.stop();
     node.start().expect("the node restarts");
     let is_warning = |line: &str| line.contains("single: the initial state cannot be restored");

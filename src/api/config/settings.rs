@@ -39,7 +39,7 @@ pub(crate) struct ValidatedConfig {
     pub(crate) failure_timeout_us: u64,
     /// Time after which a request ends without a result, in microseconds.
     pub(crate) request_timeout_us: u64,
-    /// Maximum number of entries between snapshots of a small state, at least 1.
+    /// Number of entries after which a snapshot of a small state is due, at least 1.
     pub(crate) snapshot_every: u64,
     /// Minimum time before this number of entries causes the next snapshot, in microseconds.
     pub(crate) snapshot_pause_us: u64,

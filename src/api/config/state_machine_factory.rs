@@ -64,19 +64,24 @@ impl StateMachineFactory {
         }
         // A state machine without snapshots can panic here.
         let snapshot = catch_unwind(AssertUnwindSafe(|| state_machine.snapshot()));
-        let state = snapshot.ok().and_then(Result::ok);
+        let state = snapshot.unwrap_or_else(|_| Err("StateMachine::snapshot panicked".into()));
+        let warn = |text: &str| {
+            program_log::write(Level::Warn, name, format_args!("{text}"), Fields::default());
+        };
+        // The first snapshot of the log comes too late for a small test.
+        let state = state.inspect_err(|error| {
+            warn(&format!(
+                "the initial state cannot be saved, so snapshots may fail, too: {error}"
+            ));
+        });
+        let state = state.ok();
         let mut initial_states = self.initial_states.lock();
         match initial_states.get(name) {
             None => drop(initial_states.insert(name.to_string(), state)),
-            Some(None) => program_log::write(
-                Level::Warn,
-                name,
-                format_args!(
-                    "the initial state cannot be restored, because its snapshot has \
-                     failed. If the function of Config::state_machine returns the state of the \
-                     previous run, all entries are applied to it a second time"
-                ),
-                Fields::default(),
+            Some(None) => warn(
+                "the initial state cannot be restored, because its snapshot has failed. If the \
+                 function of Config::state_machine returns the state of the previous run, all \
+                 entries are applied to it a second time",
             ),
             Some(Some(initial_state)) if state.as_ref() != Some(initial_state) => {
                 state_machine.restore(initial_state)?;

@@ -5,9 +5,13 @@
 //! probe timeout (PTO) expires. The sender then repeats one fragment, whose acknowledgement shows
 //! what else is missing.
 //!
-//! There is one deviation from the RFC. The probe timeout is at least 10 ms, and at least 5 ms more
-//! than a round trip (`round_trip`), where the RFC adds 1 ms and the peer's `max_ack_delay`. A peer
-//! announces no such delay, and on a busy host it waits some milliseconds for a core.
+//! The probe timeout (`round_trip`) deviates from the RFC:
+//!
+//! - It is at least 10 ms, and exceeds a round trip by at least 5 ms and a quarter. The RFC adds 1 ms
+//!   and the peer's `max_ack_delay`. A peer announces no such delay, and on a busy host it waits some
+//!   milliseconds for a core.
+//! - It starts at 50 ms, and doubles only up to 200 ms or two round trips. With longer waits, the
+//!   entries would stall for seconds after a short outage.
 
 use std::collections::VecDeque;
 
