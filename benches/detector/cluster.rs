@@ -5,10 +5,18 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use kontiki::{Config, Event, RaftNode, Role};
+use kontiki::{Config, Entry, Event, RaftNode, Role};
 use serde_json::{Map, json};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Lets the node fail whose name is the command. It then ends without any message, whereas `stop`
+/// would announce it.
+fn fail_on_own_name(name: &str, entry: &Entry) {
+    if entry.value() == name {
+        std::panic::resume_unwind(Box::new("the benchmark lets this node fail"));
+    }
+}
 
 pub struct Cluster {
     pub nodes: Vec<RaftNode>,
@@ -32,7 +40,7 @@ impl Cluster {
             nodes.insert(name.clone(), json!({"ip": "127.0.0.1", "port": port, "role": role}));
         }
         drop(held);
-        let config = Config::try_from(json!({ "nodes": nodes }))?;
+        let config = Config::try_from(json!({ "nodes": nodes }))?.on_commit(fail_on_own_name);
         let events = config.events();
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;
@@ -58,16 +66,23 @@ impl Cluster {
         self.names.iter().position(|name| *name == leader)
     }
 
-    /// Stops a node. Returns the time until the first running node reports it as down, and the time
-    /// until all running nodes do.
+    /// Lets a node fail. Returns the time until the first running node reports it as down, and the
+    /// time until all running nodes do.
     pub fn detection_time_of(
         &self,
         stopped: usize,
     ) -> Result<(Duration, Duration), Box<dyn Error>> {
         while self.events.try_recv().is_ok() {}
-        let stopped_at = Instant::now();
-        self.nodes[stopped].stop();
         let is_running = |node: &&RaftNode| node.check_committed_entry().role != Role::Stopped;
+        let (node, since) = (&self.nodes[stopped], Instant::now());
+        drop(node.client_request(self.names[stopped].as_str())?);
+        while is_running(&node) {
+            if since.elapsed() > TIMEOUT {
+                return Err("timed out waiting for the node to fail".into());
+            }
+            std::thread::yield_now();
+        }
+        let stopped_at = Instant::now();
         let others = self.nodes.iter().filter(is_running).count();
         let (mut first, mut reports) = (None, 0);
         while reports < others {

@@ -1,4 +1,4 @@
-//! Measures how long it takes to detect a stopped node, and the load of an idle cluster.
+//! Measures how long it takes to detect a failed node, and the load of an idle cluster.
 
 use std::error::Error;
 use std::fs;
@@ -27,7 +27,7 @@ impl std::fmt::Display for Spread {
 }
 
 const TABLE_HEAD: &str = "                            first node reports      all nodes report\n\
-                    stopped node             median    99 %   worst  median    99 %   worst";
+                    failed node              median    99 %   worst  median    99 %   worst";
 
 pub fn table(runs: usize) -> Result<(), Box<dyn Error>> {
     println!(
@@ -37,7 +37,7 @@ pub fn table(runs: usize) -> Result<(), Box<dyn Error>> {
         let mut times = Vec::new();
         while times.len() < runs {
             let cluster = Cluster::all_up(3, 1)?;
-            // Vary the time between the last heartbeat and the stop.
+            // Vary the time between the last heartbeat and the failure.
             std::thread::sleep(Duration::from_millis(300 + times.len() as u64 * 7 % 31));
             let Some(leader) = cluster.leader().filter(|leader| *leader < 3) else { continue };
             let stopped = match kind {
@@ -59,7 +59,7 @@ fn print_row(kind: &str, times: Vec<(Duration, Duration)>) {
 }
 
 /// Measures the load of an idle cluster with five voters and many learners on this machine, and how
-/// long the cluster takes to detect stopped learners.
+/// long the cluster takes to detect failed learners.
 pub fn among_many(learners: usize, runs: usize) -> Result<(), Box<dyn Error>> {
     let cluster = Cluster::all_up(5, learners)?;
     std::thread::sleep(Duration::from_secs(2));

@@ -3,7 +3,7 @@
 //! ```text
 //! cargo bench --features sim --bench detector                 complete run, about 6 minutes
 //! cargo bench --features sim --bench detector -- --quick      quick run, half a minute
-//!   --runs N      number of stopped nodes of each kind (default: 50; large cluster: at most 20)
+//!   --runs N      number of failed nodes of each kind (default: 50; large cluster: at most 20)
 //!   --hours N     hours of virtual time for each fault (default: 1)
 //!   --learners N  learners in the large cluster (default: 100, 0 skips it)
 //!   --workers N   measures only how this many workers join and return (2 to 251)

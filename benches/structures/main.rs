@@ -49,8 +49,9 @@ const COLUMNS: [&str; 5] = ["time ms", "CPU ms", "allocated MB", "kept MB", "log
 const GROUPS: [(&str, usize, Group); 5] = [
     ("keys", 30_000, keys),
     ("jobs", 5_000, jobs),
-    ("member", 6_000, held_at_member),
-    ("remote", 6_000, held_at_remote),
+    // The release of many more keys at once can take longer than the 0.8 s of a member's guards.
+    ("member", 2_000, held_at_member),
+    ("remote", 2_000, held_at_remote),
     ("list", 10_000, list),
 ];
 /// Maximum number of pending calls.

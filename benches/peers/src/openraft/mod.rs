@@ -120,6 +120,7 @@ struct Node {
 }
 
 impl<T: Transport> Nodes<T> {
+    #[cfg(feature = "shared")]
     pub fn runtime(&self) -> &Runtime {
         &self.runtime
     }
