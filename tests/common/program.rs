@@ -45,11 +45,20 @@ fn build(name: &str) -> PathBuf {
     program
 }
 
+/// Returns a command that starts this program again. `KONTIKI_RUNNER` is its emulator, if it needs one.
+fn this_program() -> Command {
+    let this = env::current_exe().expect("the path of this program");
+    let Some(runner) = env::var_os("KONTIKI_RUNNER") else { return Command::new(this) };
+    let mut command = Command::new(runner);
+    command.arg(this);
+    command
+}
+
 /// Returns a command that runs one test of this program in a process of its own. `module` is the
 /// `module_path!()` of the test.
 pub fn single_test(module: &str, name: &str) -> Command {
     let (_program, module) = module.split_once("::").expect("a test in a module");
-    let mut command = Command::new(env::current_exe().expect("the path of this program"));
+    let mut command = this_program();
     command.args(["--exact", &format!("{module}::{name}"), "--nocapture"]);
     command
 }
@@ -63,7 +72,7 @@ pub fn has_passed_in_own_process() -> bool {
     if env::var_os(OWN_PROCESS).is_some() {
         return false;
     }
-    pass(Command::new(env::current_exe().expect("the path of this program")));
+    pass(this_program());
     true
 }
 

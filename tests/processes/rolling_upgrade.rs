@@ -1,5 +1,6 @@
 //! Upgrades of a cluster from each release while clients send requests. `KONTIKI_RELEASES` is the
 //! folder in which `.ci/build-release` has built them. Without it, both versions are this build.
+//! `KONTIKI_FOREIGN_NODE` is the example `node` for another processor, which `.ci/arm` builds.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -91,8 +92,12 @@ struct Upgrade {
 impl Upgrade {
     fn new(release: Release, mut keys: Value) -> Upgrade {
         keys["max_feature_level"] = json!(release.feature_level);
+        Upgrade::from_program(&release.program(), keys)
+    }
+
+    fn from_program(program: &Path, keys: Value) -> Upgrade {
         let cluster = Cluster::new(keys).durable();
-        let mut nodes = NAMES.map(|name| start(&cluster, name, &release.program()));
+        let mut nodes = NAMES.map(|name| start(&cluster, name, program));
         nodes[0].ask(":id first \"first\"", "ok ");
         Upgrade { nodes, cluster, acknowledged: 1 }
     }
@@ -221,12 +226,37 @@ fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader(release: 
     upgrade.assert_nothing_is_lost();
 }
 
-/// A node without a log receives the snapshot of the other release, and a node with a log reads the
-/// snapshot file of the other release.
 fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other(release: Release) {
-    let mut upgrade = Upgrade::new(release, json!({"snapshot_every": 10}));
+    exchange_snapshots(Upgrade::new(release, json!({"snapshot_every": 10})), release.program());
+}
+
+/// Returns the example `node` for another processor, or else that of this build.
+fn foreign_program() -> PathBuf {
+    env::var_os("KONTIKI_FOREIGN_NODE").map_or_else(program, PathBuf::from)
+}
+
+/// The secret matters, because each processor has its own code for the encryption.
+#[test]
+fn a_node_on_another_processor_leads_and_follows() {
+    let secret = "3c9d1f7a5be2486091c7d3f0a8b46e215d7f09c3e1a6b8427f5d03e9c4a1b6d8";
+    let keys = json!({"secret": secret, "snapshot_every": 1_000_000});
+    let mut upgrade = Upgrade::from_program(&foreign_program(), keys);
+    (1..NAMES.len()).for_each(|replaced| upgrade.replace(replaced, &program(), |_| {}));
+    upgrade.commit_under_each_leader();
+    upgrade.assert_nothing_is_lost();
+}
+
+#[test]
+fn a_node_restores_the_snapshots_of_another_processor() {
+    let upgrade = Upgrade::from_program(&foreign_program(), json!({"snapshot_every": 10}));
+    exchange_snapshots(upgrade, foreign_program());
+}
+
+/// Changes the cluster from the `other` program to this build, and back. Each time, a node without a
+/// log receives a snapshot of the previous program, and the other nodes read its snapshot files.
+fn exchange_snapshots(mut upgrade: Upgrade, other: PathBuf) {
     let first = upgrade.nodes[0].ask(":lookup first", "found ");
-    for program in [program(), release.program()] {
+    for program in [program(), other] {
         // The leader keeps some entries before its snapshot, but not the first ones.
         for _ in 0..5 {
             commit_until(&mut upgrade.nodes[1], || true);
