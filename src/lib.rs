@@ -7,43 +7,66 @@
 //! [dependencies]
 //! kontiki = { path = "../kontiki" } # your clone of the repository
 //! serde = { version = "1", features = ["derive"] }
-//! serde_json = "1"
 //! ```
 //!
-//! This example runs three nodes in one program:
+//! # Your own state
+//!
+//! Implement [`Replicated`] for your data, and use it through a [`Client`]. This example runs three
+//! nodes in one program:
 //!
 //! ```
-//! use kontiki::{BoxError, Config, RaftNode, Request};
-//! use serde_json::json;
+//! use kontiki::{BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated};
+//!
+//! /// The state. Each node has a copy.
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Counter(i64);
+//!
+//! impl Replicated for Counter {
+//!     type Command = i64;
+//!     type Reply = i64;
+//!     fn apply(&mut self, amount: i64, _: &Entry) -> Result<i64, Fatal> {
+//!         self.0 = self.0.saturating_add(amount); // a panic would stop all nodes
+//!         Ok(self.0)
+//!     }
+//! }
 //!
 //! fn main() -> Result<(), BoxError> {
 //!     let names = ["node0", "node1", "node2"];
-//!     let config = Config::local(names)?; // free ports on this machine
+//!     let config = Config::local(names)?.state_machine(|_name| Counter::default());
 //!     let nodes = names.map(|name| RaftNode::new(&config, name).unwrap());
 //!     for node in &nodes {
 //!         node.start()?;
 //!     }
 //!
-//!     // Any node accepts requests and forwards them to the leader.
-//!     let reply = nodes[1].client_request(json!({"val": 1}))?.wait()?;
-//!     println!("committed at {} in term {}", reply.index, reply.term);
-//!
-//!     // This node has already applied the entry. The others follow a little later.
-//!     let entry = nodes[1].check_committed_entry().entry.unwrap();
-//!     assert_eq!((entry.index, entry.value()), (reply.index, json!({"val": 1})));
-//!
-//!     // A linearizable read returns the newest value on every node.
-//!     let newest = nodes[2].client_request(Request::query(&()))?.wait()?;
-//!     assert_eq!(newest.value, json!({"val": 1}));
+//!     // Any node accepts commands, and forwards them to the leader.
+//!     let counter = Client::<Counter>::new(&nodes[1]);
+//!     assert_eq!(counter.command(2).wait()?, 2);
+//!     println!("the leader is {:?}", nodes[1].check_committed_entry().leader);
 //!
 //!     // Two of three nodes are a majority, so the cluster continues.
 //!     nodes[0].stop();
-//!     nodes[2].client_request(json!({"val": 2}))?.wait()?;
+//!     assert_eq!(counter.command(3).wait()?, 5);
+//!
+//!     // A query returns the newest state, at every node.
+//!     assert_eq!(Client::<Counter>::new(&nodes[2]).query(|counter| counter.0).wait()?, 5);
 //!     Ok(()) // dropping a node stops it
 //! }
 //! ```
 //!
-//! Usually, each node is a process on a host of its own. All of them use the same config file:
+//! A [`RaftNode`] has five functions:
+//!
+//! | function | does |
+//! |---|---|
+//! | [`new`](RaftNode::new) | creates the node of this name in the config |
+//! | [`start`](RaftNode::start) | lets it take part in the cluster |
+//! | [`client_request`](RaftNode::client_request) | sends a request. A [`Client`] calls it with your own types |
+//! | [`check_committed_entry`](RaftNode::check_committed_entry) | returns its [`Status`]: its role, the leader, the members and the newest entry |
+//! | [`stop`](RaftNode::stop) | stops it, until the next `start` |
+//!
+//! # Locks, maps and queues
+//!
+//! The module [`shared`] has these structures, so they need no state machine of your own. In this
+//! example, each node is a process on a host of its own, as is usual. All use the same config file:
 //!
 //! ```json
 //! {
@@ -56,64 +79,38 @@
 //! }
 //! ```
 //!
-//! ```no_run
-//! // This example is not run as a test, because it needs three processes.
-//! fn main() -> Result<(), kontiki::BoxError> {
-//!     let name = std::env::args().nth(1).ok_or("usage: my-program NAME")?;
-//!     let node = kontiki::RaftNode::new("cluster.json", &name)?;
-//!     node.start()?;
-//!     // Each line is a command.
-//!     for line in std::io::stdin().lines() {
-//!         println!("committed at {}", node.client_request(line?)?.wait()?.index);
-//!     }
-//!     Ok(())
-//! }
-//! ```
-//!
 //! With `data_dir`, a node stores its log on disk, and otherwise in memory.
 //!
-//! Without a state machine, the state is the newest committed value. To replicate your own data,
-//! implement [`Replicated`] for it, and use it through a [`Client`]:
+//! ```no_run
+//! // This example is not run as a test, because it needs three processes.
+//! use kontiki::shared::{Shared, SharedClient};
 //!
-//! ```
-//! use kontiki::{BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated};
-//!
-//! #[derive(Default, serde::Serialize, serde::Deserialize)]
-//! struct Counter(i64);
-//!
-//! impl Replicated for Counter {
-//!     type Command = i64;
-//!     type Reply = i64;
-//!     fn apply(&mut self, amount: i64, _: &Entry) -> Result<i64, Fatal> {
-//!         self.0 = self.0.saturating_add(amount);
-//!         Ok(self.0)
-//!     }
-//! }
-//!
-//! fn main() -> Result<(), BoxError> {
-//!     let config = Config::local(["a"])?.state_machine(|_name| Counter::default());
-//!     let node = RaftNode::new(config, "a")?;
+//! fn main() -> Result<(), kontiki::BoxError> {
+//!     let name = std::env::args().nth(1).ok_or("usage: my-program NAME")?;
+//!     let config = kontiki::Config::load("cluster.json")?.state_machine(|_| Shared::default());
+//!     let node = kontiki::RaftNode::new(config, &name)?;
 //!     node.start()?;
-//!     let counter = Client::<Counter>::new(&node);
-//!     println!("the counter is {}", counter.command(2).wait()?);
-//!     assert_eq!(counter.query(|counter| counter.0).wait()?, 2);
+//!     let shared = SharedClient::new(&node);
+//!     for line in std::io::stdin().lines() {
+//!         let guard = shared.lock("notes").acquire().wait()?;
+//!         shared.map("notes").put(&name, &line?).wait()?;
+//!         guard.release().wait()?;
+//!     }
 //!     Ok(())
 //! }
 //! ```
 //!
-//! # Overview
+//! # Where to go next
 //!
-//! - [`RaftNode`] is a node of the cluster. It has five functions: `new`, `start`, `stop`,
-//!   `client_request` and `check_committed_entry`.
-//! - [`Config`] contains the nodes and their settings, your state machine, and callbacks.
-//! - [`Replicated`] is a state machine with your own types, and [`Client`] sends requests to it.
-//!   [`StateMachine`] is the layer below.
-//! - [`shared`] has maps, counters, queues and locks that need no state machine of your own.
-//! - [`Request`] is a command, a query, a lookup or a membership change. [`Pending`] waits for its
-//!   [`Reply`].
-//! - [`Status`] is the status of a node, and [`Event`]s report changes.
-//! - The [`guide`] explains how to use the library, how to operate a cluster, and how it works
-//!   ([`guide::architecture`]).
+//! - The [`guide`] is the manual. [`guide::getting_started`] helps to choose between your own state
+//!   and the structures, and [`guide::how_it_works`] explains the design.
+//! - [`Remote`] lets a process use a cluster without being a member.
+//! - The program `kontiki` shows, changes and backs up a cluster ([`guide::operations`]). It also
+//!   runs nodes with the structures, without any code of your own ([`guide::serve`]).
+//! - The Python package `kontiki-raft` runs the same nodes and clients. `docs/python.md` describes it.
+//! - [`Config`] has the settings and callbacks, and its [`Event`]s report changes.
+//! - [`StateMachine`] and [`Request`] are the untyped layer below [`Replicated`] and [`Client`]. You
+//!   need them only for commands without a fixed type, and for changes of the members.
 //!
 //! Nodes write to the [`log`](https://docs.rs/log) crate, or to `tracing` with the feature of this
 //! name. The level `info` shows elections and membership changes, and `debug` shows each vote,
@@ -147,7 +144,7 @@
 //!    usage without a limit. Snapshots limit the size of the log, in memory and on disk.
 //! 8. **Clear errors.** If a node cannot work, it reports the reason in its log and in the results
 //!    of its functions. [`inspect`] shows the contents of its files.
-//! 8. **Protected communication.** With a secret (see [`guide::security`]), nodes only accept
+//! 9. **Protected communication.** With a secret (see [`guide::security`]), nodes only accept
 //!    datagrams from nodes with the same secret, and each datagram only once. Without a secret,
 //!    make sure that only trusted hosts can reach the ports of the nodes.
 //!
@@ -155,14 +152,15 @@
 //!
 //! | feature | default | description |
 //! |---|---|---|
+//! | `cli` | no | Builds the program `kontiki` |
 //! | `sim` | no | Adds the module `sim`, which simulates whole clusters in one thread, to test your state machine. It needs no further dependencies |
 //! | `tracing` | no | Sends log messages to `tracing`, with structured fields ([`guide::async_runtimes`]) |
 //!
 //! # Requirements
 //!
-//! Rust 1.89 or later. The library is tested on Linux with x86-64, and partly with
-//! [32-bit x86](guide::operations#processors). It also compiles for Windows and macOS, but
-//! has never run there. Some tests of the Windows build pass under Wine.
+//! Rust 1.89 or later. The library is tested on Linux with x86-64, and with
+//! [aarch64 in an emulator](guide::operations#processors). It also compiles for Windows and macOS,
+//! but has never run there. Some tests of the Windows build pass under Wine.
 //!
 //! Panics must unwind, which is the default. With `panic = "abort"`, the program ends if a state
 //! machine, a query or a callback panics, also where this documentation says that it continues.
@@ -227,6 +225,7 @@ pub use types::membership::address::NodeAddress;
 /// | question | chapter |
 /// |---|---|
 /// | How do I start a cluster? What is the bootstrap? | [`getting_started`](guide::getting_started) |
+/// | How does a node work, and why? What does a term mean? | [`how_it_works`](guide::how_it_works) |
 /// | How do I run a cluster without a program of my own? | [`serve`](guide::serve) |
 /// | How do I read and write? How do I avoid stale reads, retry a request, or compare and set? | [`requests`](guide::requests) |
 /// | How do I use a cluster from a process that is not a member? | [`remote_clients`](guide::remote_clients) |
@@ -243,7 +242,7 @@ pub use types::membership::address::NodeAddress;
 /// | How do I monitor, back up, recover and upgrade a cluster? | [`operations`](guide::operations) |
 /// | Why does a node not start, or not work? | [`troubleshooting`](guide::troubleshooting) |
 /// | How fast is a cluster, and which resources does a node need? | [`performance`](guide::performance) |
-/// | How does the library work? | [`architecture`](guide::architecture) |
+/// | Where is the code, and how does it differ from the Raft paper? | [`architecture`](guide::architecture) |
 /// | How does the library differ from others? | [`comparison`](guide::comparison) |
 pub mod guide {
     // Each chapter defines its links for a git host. The first definition of a link counts, so
@@ -257,6 +256,10 @@ pub mod guide {
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/getting_started.md")]
     pub mod getting_started {}
+
+    #[doc = include_str!("../docs/rustdoc_links.txt")]
+    #[doc = include_str!("../docs/how_it_works.md")]
+    pub mod how_it_works {}
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/serve.md")]

@@ -448,9 +448,9 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
     }
 }
 
-/// Untyped clients can use typed state machines, too: commands and replies are JSON, and every
-/// query returns the whole state as JSON. If a reply cannot be encoded, they receive
-/// `{"error": reason}`.
+/// Untyped clients can use typed state machines, too: commands and replies are JSON, and
+/// [`Replicated::on_query`] answers their queries, by default with the whole state. If a reply cannot
+/// be encoded, they receive `{"error": reason}`.
 impl<M: Replicated> StateMachine for M {
     fn apply(&mut self, entry: &Entry) -> Value {
         match self.apply_entry(entry, Internal(())) {

@@ -56,16 +56,7 @@
 //!
 //! # Differences from the Raft paper
 //!
-//! - Votes and acknowledgements count by node id, not by name. A node that has lost its log gets a
-//!   new node id, and the leader replaces the old one automatically.
-//! - Pre-votes are always enabled (thesis §9.6), and voters ignore candidates while they hear from
-//!   a leader (§4.2.3).
-//! - The log starts with a bootstrap record at index 1 and term 0, which contains the first
-//!   members.
-//! - Heartbeats are separate messages without entries.
-//! - When the logs of leader and follower differ, each round trip skips a whole term of both logs.
-//! - Votes still count after the candidate's timeout has expired (`election`).
-//! - Only the lost appends and chunks are sent again, within a window (`progress`).
+//! `docs/architecture.md` lists them, together with those of `cluster`.
 
 pub mod check_quorum;
 mod commit_notifier;
