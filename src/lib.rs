@@ -110,7 +110,8 @@
 //! - The Python package `kontiki-raft` runs the same nodes and clients. `docs/python.md` describes it.
 //! - [`Config`] has the settings and callbacks, and its [`Event`]s report changes.
 //! - [`StateMachine`] and [`Request`] are the untyped layer below [`Replicated`] and [`Client`]. You
-//!   need them only for commands without a fixed type, and for changes of the members.
+//!   need them only for commands without a fixed type, changes of the members, lookups and
+//!   comparisons.
 //!
 //! Nodes write to the [`log`](https://docs.rs/log) crate, or to `tracing` with the feature of this
 //! name. The level `info` shows elections and membership changes, and `debug` shows each vote,
@@ -122,8 +123,8 @@
 //! delay and corrupt datagrams. Under these conditions, the library guarantees:
 //!
 //! 1. **Safety.** The five properties of Raft (Figure 3 of the paper) hold.
-//! 2. **Linearizability.** Commands and queries are linearizable. Each command is committed at most
-//!    once. Commands with the same [`id`](Request::id) are committed once, as long as the cluster
+//! 2. **Linearizability.** Commands and queries are linearizable. Each command is applied at most
+//!    once. Commands with the same [`id`](Request::id) are applied once, as long as the cluster
 //!    remembers the id. It remembers at least the last 131,072 ids.
 //! 3. **Order.** The commands that one thread sends to one node are applied in the
 //!    [order of its calls](guide::requests#order). A command that ends with `Unknown` is applied in

@@ -252,9 +252,9 @@ pub trait StateMachine: Any + Send {
     /// The cluster time starts at zero when the cluster is created, and never decreases. It never
     /// runs faster than the clocks of the nodes, so something that ends after a minute never ends too
     /// early. But it may end later: the time without a leader does not count, and with each new
-    /// leader, the time since the last tick is lost. So choose a `tick_ms` that is much shorter than
-    /// the periods to measure. When a client starts a period, begin it with the next tick, because the
-    /// last one may have been long ago.
+    /// leader, the time since the last tick is lost. With `next_tick`, this is at most about a second.
+    /// Without it, choose a `tick_ms` that is much shorter than the periods to measure. When a client
+    /// starts a period, begin it with the next tick, because the last one may have been long ago.
     /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
     ///
     /// The leader skips ticks while it has not applied the previous one. So no node receives a tick

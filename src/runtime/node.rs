@@ -218,7 +218,8 @@ impl RaftNode {
 
     /// Stops the node. It remains a member of the cluster.
     ///
-    /// A leader first transfers its leadership to the most up-to-date voter that answers, so that
+    /// A leader first transfers its leadership to the voter with the highest priority
+    /// among those that answer and have all committed entries, so that
     /// the cluster does not have to wait for an election. This takes some milliseconds. It is
     /// limited to two heartbeat intervals, and to one second.
     ///

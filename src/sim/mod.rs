@@ -83,7 +83,8 @@
 //! Each entry can be applied by several nodes, and again after a restart. All results must be
 //! equal. Some queries are repeated on a new state machine that has applied the same entries but
 //! has not answered any queries. Both answers must be equal. A [`Replicated`](crate::Replicated)
-//! type answers every query with its whole state. A [`StateMachine`](crate::StateMachine) answers
+//! type answers with its `on_query`, by default with its whole state.
+//! A [`StateMachine`](crate::StateMachine) answers
 //! with its `query` function.
 //!
 //! Commands and queries are compared as JSON. A `HashSet` is saved in random order, so use a

@@ -182,7 +182,8 @@ impl Request {
         Request::from_kind(Ok(RequestKind::Command { buf }))
     }
 
-    /// Creates a query, which calls the `query` function of the state machine. A query is a
+    /// Creates a query, which [`Replicated::on_query`](crate::Replicated::on_query) or
+    /// [`StateMachine::query`] answers. A query is a
     /// linearizable read: its result reflects everything that was committed before the request. It
     /// adds nothing to the log. Without a state machine, it returns the newest committed value. See
     /// [`Config::state_machine`](crate::Config::state_machine) for an example.

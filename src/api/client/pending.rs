@@ -19,8 +19,8 @@ use super::reply::{RawReply, Reply, RequestResult};
 /// machine usually take less. Commits that need a network or a disk usually take more.
 const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 
-/// A pending request. You can block on it, poll it or await it. If you drop it, the request
-/// continues.
+/// A pending request. You can block on it, poll it or await it. If you drop it, a command
+/// continues, but a query that has not run yet is discarded.
 ///
 /// `Pending` is a `Future` and works with every async runtime. It stores the answer, so all methods
 /// return the same result when they are called again. Every request ends after the config's
