@@ -263,6 +263,7 @@ fn node_stops_if_its_snapshot_cannot_be_restored() {
     for n in 0..25 {
         ask(cluster.node(0), json!({ "n": n }));
     }
+    until("a saved snapshot", || crate::typed_checks::has_snapshot(&cluster, 0));
     call_log.0.restore_fails.store(true, Ordering::SeqCst);
     cluster.drop_node(0);
     cluster.restart(0);
