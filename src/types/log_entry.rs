@@ -66,3 +66,15 @@ impl LogEntry {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise a log of short commands would need much more memory than its limit.
+    #[test]
+    fn the_memory_of_a_command_includes_its_slot_in_the_log() {
+        let entry = LogEntry { term: Term(1), payload: Payload::Client(Bytes::from_static(b"1")) };
+        assert!(entry.memory_bytes() > size_of::<LogEntry>());
+    }
+}

@@ -474,3 +474,10 @@ fn version_cases() -> Vec<Case> {
         }),
     ]
 }
+
+#[test]
+fn a_chosen_snapshot_interval_has_no_pause() {
+    let has_pause = |simulation: &Simulation| simulation.scenario.snapshot_pause_us > 0;
+    let simulation = (0..100).map(Simulation::new).find(has_pause).expect("a seed with a pause");
+    assert!(!has_pause(&simulation.snapshot_every(100)));
+}
