@@ -10,8 +10,8 @@ use serde_json::{Map, json};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Lets the node fail whose name is the command. It then ends without any message, whereas `stop`
-/// would announce it.
+/// Lets a node fail when it commits its own name. It then ends without any message, whereas `stop`
+/// would notify the others.
 fn fail_on_own_name(name: &str, entry: &Entry) {
     if entry.value() == name {
         std::panic::resume_unwind(Box::new("the benchmark lets this node fail"));

@@ -913,7 +913,7 @@ impl fmt::Debug for Config {
             failure_timeout_us,
             request_timeout_us,
             snapshot_every,
-            snapshot_pause_us,
+            snapshot_pause_us: _,
             snapshot_every_bytes,
             tick_us,
             compare_every_us,
@@ -952,7 +952,6 @@ impl fmt::Debug for Config {
             .field("failure_timeout_ms", &(failure_timeout_us / 1000))
             .field("request_timeout_ms", &(request_timeout_us / 1000))
             .field("snapshot_every", snapshot_every)
-            .field("snapshot_pause_ms", &(snapshot_pause_us / 1000))
             .field("snapshot_every_bytes", snapshot_every_bytes)
             .field("tick_ms", &tick_us.map(|interval_us| interval_us / 1000))
             .field("compare_every_ms", &compare_every_us.map(|interval_us| interval_us / 1000))

@@ -64,17 +64,17 @@ impl StateMachineFactory {
         }
         // A state machine without snapshots can panic here.
         let snapshot = catch_unwind(AssertUnwindSafe(|| state_machine.snapshot()));
-        let state = snapshot.unwrap_or_else(|_| Err("StateMachine::snapshot panicked".into()));
+        let snapshot = snapshot.unwrap_or_else(|_| Err("StateMachine::snapshot panicked".into()));
         let warn = |text: &str| {
             program_log::write(Level::Warn, name, format_args!("{text}"), Fields::default());
         };
-        // The first snapshot of the log comes too late for a small test.
-        let state = state.inspect_err(|error| {
+        // Otherwise this would show only at the first regular snapshot, after thousands of entries.
+        if let Err(error) = &snapshot {
             warn(&format!(
                 "the initial state cannot be saved, so snapshots may fail, too: {error}"
             ));
-        });
-        let state = state.ok();
+        }
+        let state = snapshot.ok();
         let mut initial_states = self.initial_states.lock();
         match initial_states.get(name) {
             None => drop(initial_states.insert(name.to_string(), state)),

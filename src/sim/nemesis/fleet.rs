@@ -67,8 +67,9 @@ pub(super) fn check_joins(world: &mut SimWorld) -> StepResult {
             contacts.iter().copied().filter(|it| role_of(*it) == Some(MemberRole::Learner)),
         );
         let contact = *world.rng.pick(&contacts);
-        let is_slow = learners.contains(&contact) && world.sites[contact] as usize != contact;
-        let delay_us = if is_slow { LEARNER_INTERVAL_US } else { 0 };
+        let is_moved_learner =
+            learners.contains(&contact) && world.sites[contact] as usize != contact;
+        let delay_us = if is_moved_learner { LEARNER_INTERVAL_US } else { 0 };
         world.nodes[worker].only_peer = Some(contact);
         world.stop(worker)?;
         if world.rng.permille(500) {

@@ -7,9 +7,9 @@
 //!
 //! The probe timeout (`round_trip`) deviates from the RFC:
 //!
-//! - It is at least 10 ms, and exceeds a round trip by at least 5 ms and a quarter. The RFC adds 1 ms
-//!   and the peer's `max_ack_delay`. A peer announces no such delay, and on a busy host it waits some
-//!   milliseconds for a core.
+//! - It is at least 10 ms, at least 5 ms more than a round trip, and at least 1.25 round trips. The
+//!   RFC adds 1 ms and the peer's `max_ack_delay`. A peer announces no such delay, and on a busy host
+//!   it waits some milliseconds for a core.
 //! - It starts at 50 ms, and doubles only up to 200 ms or two round trips. With longer waits, the
 //!   entries would stall for seconds after a short outage.
 
