@@ -8,6 +8,7 @@ mod common;
 mod addresses;
 #[path = "../released/0.1.0/commands_86f6c7bd.rs"]
 mod commands_86f6c7bd;
+mod exact_json;
 mod files;
 mod linearizability;
 mod procedures;

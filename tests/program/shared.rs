@@ -49,7 +49,7 @@ impl Site {
         Site::with(json!({"tick_ms": 20}), |config| config.state_machine(|_| Shared::default()))
     }
 
-    fn with(mut keys: Value, finish: fn(Config) -> Config) -> Site {
+    pub fn with(mut keys: Value, finish: fn(Config) -> Config) -> Site {
         let folder = TempDir::new();
         let file = folder.path().join("cluster.json");
         keys["nodes"] = json!({"a": address().to_string()});
@@ -346,16 +346,21 @@ fn a_value_that_would_change_is_refused() {
     let site = Site::new();
     let deep = "[".repeat(128) + &"]".repeat(128);
     for (value, cause) in [
-        ("[18446744073709551616]", "18446744073709551616 would become 1.8446744073709552e+19"),
+        ("[340282366920938463463374607431768211456]", "would become 3.402823669209385e+38"),
+        ("-170141183460469231731687303715884105729", "would become -1.7014118346046923e+38"),
+        ("1e999", "out of range"),
+        (r#""\ud800""#, "hex escape"),
+        (r#"{"$serde_json::private::RawValue":"1"}"#, "reserved"),
         ("3.14159265358979323846", "would become 3.141592653589793"),
         (r#"{"a":1,"b":{"a":2},"\u0061":3}"#, r#"the key "a" twice"#),
         (&deep, "127 levels"),
     ] {
-        for command in ["put map key", "command"] {
+        for command in ["put map key", "push queue", "command"] {
             assert_contains(&site.run(&format!("{command} {value}"), 1), cause);
         }
     }
-    assert_eq!(site.run("get map", 0), "");
+    assert_contains(&site.run("command 18446744073709551616", 1), "would become");
+    assert_eq!(site.run("list --json", 0), "");
 }
 
 #[test]

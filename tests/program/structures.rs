@@ -77,7 +77,7 @@ fn a_lock_is_shown_and_broken_after_a_question() {
     let mut holder = site.spawn_lock("l", HOLD);
     site.wait_lines("started", 1);
     let shared = SharedClient::new(&site.node).label("next");
-    let waiting = shared.lock("l").publishing(&u128::MAX).acquire();
+    let waiting = shared.lock("l").publishing(&7).acquire();
     let waiting = std::thread::spawn(|| waiting.wait());
     until("the waiter", || site.run("owner l", 0).ends_with("waiter  next\n"));
     let token = lines(&site, "owner l --json", 0)[0]["owner"]["token"].as_u64().expect("a token");
@@ -90,7 +90,7 @@ fn a_lock_is_shown_and_broken_after_a_question() {
     assert_eq!(holder.exit_code(), Some(123));
     let _guard = waiting.join().expect("no panic").expect("the lock");
     let owner = &lines(&site, "owner l --json", 0)[0]["owner"];
-    assert_eq!([&owner["member"], &owner["value"]], ["a", &u128::MAX.to_string()]);
+    assert_eq!([&owner["member"], &owner["value"]], [&json!("a"), &json!(7)]);
 }
 
 #[test]

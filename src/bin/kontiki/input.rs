@@ -1,12 +1,15 @@
-//! Reads what the user enters: times, confirmations and JSON. JSON is refused if parsing would change
-//! it.
+//! Reads what the user enters: times, confirmations and JSON. JSON is refused if a reader would
+//! change it.
 
 use std::collections::HashSet;
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
-use serde_json::{Number, Value};
+use kontiki::Codec;
+use serde_json::Value;
+use serde_json::value::RawValue;
 
+use crate::json_text::{compact, fits_64_bits, fits_128_bits, tokens};
 use crate::output::{Outcome, warn};
 
 /// Maximum length of a value on standard input, in bytes. No config allows half as much.
@@ -31,40 +34,51 @@ pub fn confirm(risk: &str) -> Outcome {
     }
 }
 
-/// Parses a value that a client has stored. If this would change it, returns its JSON as a text.
-pub fn parse_stored(json: &str) -> Value {
-    parse_exactly(json).unwrap_or_else(|_| json.into())
+/// Parses a value for a map or a queue. Its integers can have 128 bits, because the nodes store it
+/// as text.
+pub fn parse_value(argument: &str) -> Result<Box<RawValue>, String> {
+    parse_exactly(&read(argument)?, fits_128_bits)
 }
 
-/// Parses an argument, or standard input for `-`.
-pub fn parse(argument: &str) -> Result<Value, String> {
+/// Parses a command or a query. Its integers can have 64 bits, because a state machine may read it
+/// as a `Value`.
+pub fn parse_request(argument: &str) -> Result<Box<RawValue>, String> {
+    parse_exactly(&read(argument)?, fits_64_bits)
+}
+
+/// Returns the argument, or standard input for `-`.
+fn read(argument: &str) -> Result<String, String> {
     match argument {
         "-" => io::read_to_string(io::stdin().lock().take(MAX_INPUT_BYTES))
-            .map_err(|error| format!("cannot read the value from standard input: {error}"))
-            .and_then(|json| parse_exactly(&json)),
-        json => parse_exactly(json),
+            .map_err(|error| format!("cannot read the value from standard input: {error}")),
+        json => Ok(json.to_string()),
     }
 }
 
-fn parse_exactly(json: &str) -> Result<Value, String> {
-    let value = serde_json::from_str(json).map_err(|error| match error.to_string() {
-        text if text.starts_with("recursion limit") => {
+fn parse_exactly(json: &str, is_kept_integer: fn(&str) -> bool) -> Result<Box<RawValue>, String> {
+    let json: Box<RawValue> = serde_json::from_str(json)
+        .map_err(|error| format!("the value is not JSON: {error}; write a text as '\"text\"'"))?;
+    // A `RawValue` has only valid syntax. The codec also checks the depth, the range of numbers,
+    // and the content of strings.
+    json.encode().map_err(|error| match error.to_string() {
+        text if text.contains("recursion limit") => {
             "the value has more than 127 levels of arrays and objects".to_string()
         }
-        text => format!("the value is not JSON: {text}; write a text as '\"text\"'"),
+        text => text,
     })?;
-    check_keys_and_numbers(json)?;
-    Ok(value)
+    check_keys_and_numbers(&json, is_kept_integer)?;
+    Ok(RawValue::from_string(compact(&json)).expect("the JSON is valid"))
 }
 
-/// Reads the text of valid JSON, because a `Value` has lost repeated keys and further digits.
-fn check_keys_and_numbers(json: &str) -> Result<(), String> {
+/// Refuses repeated keys and further digits, which a reader would drop.
+fn check_keys_and_numbers(
+    json: &RawValue,
+    is_kept_integer: fn(&str) -> bool,
+) -> Result<(), String> {
     let mut open_objects = Vec::new();
-    let (mut rest, mut last_string) = (json, "");
-    while let Some(first) = rest.bytes().next() {
-        let token;
-        (token, rest) = rest.split_at(token_length(rest));
-        match first {
+    let mut last_string = "";
+    for token in tokens(json) {
+        match token.as_bytes()[0] {
             b'"' => last_string = token,
             b'{' => open_objects.push(HashSet::new()),
             b'}' => drop(open_objects.pop()),
@@ -74,41 +88,23 @@ fn check_keys_and_numbers(json: &str) -> Result<(), String> {
                     return Err(format!("an object in the value has the key {key:?} twice"));
                 }
             }
-            b'-' | b'0'..=b'9' => check_number(token)?,
+            b'-' | b'0'..=b'9' if !is_kept_integer(token) => check_float(token)?,
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Returns the length of the string or the number at the start of valid JSON, and otherwise 1.
-fn token_length(json: &str) -> usize {
-    let bytes = json.as_bytes();
-    match bytes[0] {
-        b'"' => {
-            let mut end = 1;
-            while bytes[end] != b'"' {
-                end += if bytes[end] == b'\\' { 2 } else { 1 };
-            }
-            end + 1
-        }
-        b'-' | b'0'..=b'9' => {
-            bytes.iter().take_while(|byte| byte.is_ascii_digit() || b"+-.eE".contains(byte)).count()
-        }
-        _ => 1,
-    }
-}
-
-/// Accepts integers of 64 bits, and other numbers if an `f64` keeps all their digits.
-fn check_number(text: &str) -> Result<(), String> {
-    let number: Number = serde_json::from_str(text).expect("the JSON is valid");
-    let Some(float) = number.as_f64().filter(|_| number.is_f64()) else { return Ok(()) };
+/// Accepts a number with a fraction or an exponent, if an `f64` keeps all its digits.
+fn check_float(text: &str) -> Result<(), String> {
+    let float: f64 = serde_json::from_str(text).expect("the JSON is valid");
+    let number = Value::from(float);
     let digits = significant_digits(text);
     // Many programs write 0.1 with 17 digits, as 0.10000000000000001. No `f64` has 800 digits.
     let rounded = format!("{float:.*e}", digits.len().clamp(1, 800) - 1);
     let keeps_digits =
         [rounded, number.to_string()].iter().any(|text| significant_digits(text) == digits);
-    let is_integer = !text.contains(['.', 'e', 'E']) && text != "-0";
+    let is_integer = !text.contains(['.', 'e', 'E']);
     match keeps_digits && !is_integer {
         true => Ok(()),
         false => Err(format!("the number {text:.100} would become {number}; write it as a text")),
@@ -130,18 +126,18 @@ mod tests {
     fn only_numbers_that_change_are_refused() {
         let kept = "0 -0 0.0 1.50 1E2 0e999 5e-324 18446744073709551615 -9223372036854775808";
         for text in kept.split(' ') {
-            parse_exactly(text).expect(text);
+            parse_request(text).expect(text);
         }
         let changed = "100000000000000000000 -9223372036854775809 9007199254740993.0 1e-400 7e-324";
         for text in changed.split(' ') {
-            assert!(parse_exactly(text).expect_err(text).contains("would become"));
+            assert!(parse_request(text).expect_err(text).contains("would become"));
         }
     }
 
     #[test]
     fn a_key_may_repeat_in_other_objects_and_in_texts() {
-        parse_exactly(r#"{"a": {"a": "a", "b": [{"b": true}]}, "b": "ä\":{1e-400\\"}"#).unwrap();
-        assert!(parse_exactly(r#"[{"a": {"b": 1, "b" : 1}}]"#).unwrap_err().contains("twice"));
+        parse_request(r#"{"a": {"a": "a", "b": [{"b": true}]}, "b": "ä\":{1e-400\\"}"#).unwrap();
+        assert!(parse_request(r#"[{"a": {"b": 1, "b" : 1}}]"#).unwrap_err().contains("twice"));
     }
 
     proptest! {
@@ -150,7 +146,7 @@ mod tests {
             prop_assume!(number.is_finite());
             let text = Value::from(text);
             let json = format!("{{{text}: [{number:?}, {number:.16e}, {}]}}", Value::from(number));
-            prop_assert!(parse_exactly(&json).is_ok(), "{:?}", parse_exactly(&json));
+            prop_assert!(parse_request(&json).is_ok(), "{:?}", parse_request(&json));
         }
     }
 }

@@ -4,6 +4,7 @@
 mod files;
 mod http;
 mod input;
+mod json_text;
 mod lock;
 mod maps;
 mod members;
@@ -269,14 +270,14 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Get(keys) => maps::get(&session()?, &keys),
         Command::Put { map, key, json, ttl, if_version } => {
             // The timeout starts after standard input has ended.
-            let value = input::parse(&json)?;
-            maps::put(&session()?, &map, &key, &value, ttl, if_version)
+            let value = input::parse_value(&json)?;
+            maps::put(&session()?, &map, &key, value, ttl, if_version)
         }
         Command::Delete { map, key } => maps::delete(&session()?, &map, &key),
         Command::Watch { keys, since } => maps::watch(&session()?, &keys, since),
         Command::Push { queue, json, after, format } => {
-            let job = input::parse(&json)?;
-            queues::push(&session()?, &queue, &job, after, format)
+            let job = input::parse_value(&json)?;
+            queues::push(&session()?, &queue, job, after, format)
         }
         Command::SetAside { queue, format } => queues::list_set_aside(&session()?, &queue, format),
         Command::Retry(jobs) => queues::retry(&session()?, &jobs),

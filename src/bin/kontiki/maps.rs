@@ -8,8 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use kontiki::RequestError;
 use kontiki::shared::{Changes, Error, Operation, SharedClient, Versioned};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::value::RawValue;
 
+use crate::json_text::compact;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
 use crate::structures::{check_state_machine, open};
@@ -32,7 +34,11 @@ pub struct Keys {
 }
 
 impl Keys {
-    fn changes_since(&self, shared: &SharedClient, version: u64) -> Operation<Changes<Value>> {
+    fn changes_since(
+        &self,
+        shared: &SharedClient,
+        version: u64,
+    ) -> Operation<Changes<Box<RawValue>>> {
         let map = shared.map(&self.map);
         match &self.key {
             Some(key) => map.key_changes_since(key, version),
@@ -41,8 +47,9 @@ impl Keys {
     }
 }
 
-fn item_line(key: &str, item: &Versioned<Value>) -> Value {
-    json!({"key": key, "value": item.value, "version": item.version})
+fn item_line(key: &str, item: &Versioned<Box<RawValue>>) -> String {
+    let (key, value) = (json!(key), compact(&item.value));
+    format!(r#"{{"key":{key},"value":{value},"version":{}}}"#, item.version)
 }
 
 fn missing(key: &str) -> Failure {
@@ -65,14 +72,14 @@ pub fn put(
     session: &Session,
     map: &str,
     key: &str,
-    value: &Value,
+    value: Box<RawValue>,
     ttl: Option<Duration>,
     if_version: Option<u64>,
 ) -> Outcome {
     let map = open(session)?.map(map);
     let map = ttl.map_or(map.clone(), |ttl| map.expiring(ttl));
-    let Some(expected) = if_version else { return print(map.put(key, value).wait()?) };
-    match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), value).wait()? {
+    let Some(expected) = if_version else { return print(map.put(key, &value).wait()?) };
+    match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), &value).wait()? {
         Some(version) => print(version),
         None => Err(Failure::ProblemFound(match expected {
             0 => format!("the key {key:?} already exists; nothing has changed"),
@@ -82,7 +89,7 @@ pub fn put(
 }
 
 pub fn delete(session: &Session, map: &str, key: &str) -> Outcome {
-    let has_existed = open(session)?.map::<Value>(map).remove(key).wait()?;
+    let has_existed = open(session)?.map::<Box<RawValue>>(map).remove(key).wait()?;
     if has_existed { Ok(()) } else { Err(missing(key)) }
 }
 
@@ -118,9 +125,10 @@ pub fn watch(session: &Session, keys: &Keys, mut version: u64) -> Outcome {
 
 /// Removals come first, and then the values in the order of their versions. So a reader that
 /// continues with `--since` and the last version that it has read misses nothing.
-fn change_lines(changes: &Changes<Value>) -> String {
-    let reset = changes.is_complete.then(|| json!({"reset": true}));
-    let removed = changes.removed.iter().map(|key| json!({"key": key, "removed": true}));
+fn change_lines(changes: &Changes<Box<RawValue>>) -> String {
+    let reset = changes.is_complete.then(|| json!({"reset": true}).to_string());
+    let removed =
+        changes.removed.iter().map(|key| json!({"key": key, "removed": true}).to_string());
     let mut changed = Vec::from_iter(&changes.changed);
     changed.sort_by_key(|(_, item)| item.version);
     let changed = changed.into_iter().map(|(key, item)| item_line(key, item));

@@ -2,9 +2,10 @@
 
 use clap::Args;
 use kontiki::shared::{LockDelay, Owner, SharedClient, Structure, StructureKind};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::input::{confirm, parse_stored};
+use crate::input::confirm;
+use crate::json_text::compact_stored;
 use crate::output::{self, Failure, Format, Outcome, print, table};
 use crate::requests::Session;
 use crate::structures::{UNKNOWN_CLIENT, open};
@@ -47,18 +48,15 @@ impl LockState {
         })
     }
 
-    fn to_json(&self, name: &str) -> Value {
-        let owner = self.owner.as_ref().map(|Owner { token, label, member, json, .. }| {
-            let value = json.as_deref().map(parse_stored);
-            json!({"token": token, "label": label, "member": member, "value": value})
-        });
-        json!({
-            "lock": name,
-            "owner": owner,
-            "lock_delay": self.delay,
-            "waiter_count": self.waiter_count,
-            "waiters": self.waiters,
-        })
+    fn to_json(&self, name: &str) -> String {
+        let owner = self.owner.as_ref().map_or("null".to_string(), owner_to_json);
+        format!(
+            r#"{{"lock":{},"lock_delay":{},"owner":{owner},"waiter_count":{},"waiters":{}}}"#,
+            json!(name),
+            json!(self.delay),
+            self.waiter_count,
+            json!(self.waiters),
+        )
     }
 
     fn to_text(&self) -> String {
@@ -79,6 +77,12 @@ impl LockState {
         let rows = facts.into_iter().chain(waiters).chain([more]);
         table(&Vec::from_iter(rows.filter_map(|(name, text)| Some(vec![name.to_string(), text?]))))
     }
+}
+
+fn owner_to_json(Owner { token, label, member, json, .. }: &Owner) -> String {
+    let (label, member) = (json!(label), json!(member));
+    let value = compact_stored(json.as_deref().unwrap_or("null"));
+    format!(r#"{{"label":{label},"member":{member},"token":{token},"value":{value}}}"#)
 }
 
 fn label(label: &Option<String>) -> String {

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use kontiki::shared::{Operation, Queue, SetAsideJob};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::value::RawValue;
 
-use crate::input::{confirm, parse_stored};
+use crate::input::confirm;
+use crate::json_text::compact_stored;
 use crate::output::{Failure, Format, Outcome, print, print_table};
 use crate::requests::Session;
 use crate::structures::open;
@@ -32,20 +34,21 @@ pub struct Jobs {
 pub fn push(
     session: &Session,
     name: &str,
-    job: &Value,
+    job: Box<RawValue>,
     delay: Option<Duration>,
     format: Format,
 ) -> Outcome {
     let queue = open(session)?.queue(name);
-    delay.map_or_else(|| queue.push(job), |delay| queue.push_after(delay, job)).wait()?;
+    delay.map_or_else(|| queue.push(&job), |delay| queue.push_after(delay, &job)).wait()?;
     if format.is_json { print(json!({"queue": name, "pushed": true})) } else { Ok(()) }
 }
 
 pub fn list_set_aside(session: &Session, name: &str, format: Format) -> Outcome {
-    let jobs = open(session)?.queue::<Value>(name).set_aside().wait()?;
+    let jobs = open(session)?.queue::<Box<RawValue>>(name).set_aside().wait()?;
     if format.is_json {
         return jobs.iter().try_for_each(|SetAsideJob { id, attempts, json, .. }| {
-            print(json!({"id": id, "attempts": attempts, "value": parse_stored(json)}))
+            let value = compact_stored(json);
+            print(format!(r#"{{"attempts":{attempts},"id":{id},"value":{value}}}"#))
         });
     }
     let row = |job: &SetAsideJob| {
@@ -74,7 +77,7 @@ pub fn discard(session: &Session, jobs: &Jobs, is_confirmed: bool) -> Outcome {
 }
 
 impl Jobs {
-    fn find(&self, session: &Session) -> Result<(Queue<Value>, BTreeSet<u64>), Failure> {
+    fn find(&self, session: &Session) -> Result<(Queue<Box<RawValue>>, BTreeSet<u64>), Failure> {
         let queue = open(session)?.queue(&self.queue);
         let ids = match self.all {
             true => queue.set_aside().wait()?.iter().map(|job| job.id).collect(),

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use kontiki::{Config, NodeAddress, Remote, Reply, Request, RequestError};
 use serde_json::Value;
 
-use crate::input::parse;
+use crate::input::parse_request;
+use crate::json_text::{compact, has_wide_integer};
 use crate::output::{self, Failure, Outcome, print};
 use crate::target::Target;
 
@@ -52,24 +53,26 @@ impl Session {
     }
 
     pub fn commit(&self, json: &str, id: Option<String>) -> Outcome {
-        let request = Request::command(&parse(json)?);
+        let request = Request::command(&parse_request(json)?);
         self.print_reply(id.into_iter().fold(request, Request::id))
     }
 
     pub fn query(&self, json: &str, is_local: bool) -> Outcome {
-        let query = parse(json)?;
+        let query = parse_request(json)?;
         self.print_reply(if is_local { Request::local(&query) } else { Request::query(&query) })
     }
 
-    /// Prints the value of the reply as JSON. Bytes are printed as a text in base64.
+    /// Prints the value of the reply as JSON. A reply with an integer of more than 64 bits arrives
+    /// as the bytes of its JSON. All other bytes are printed as a text in base64.
     pub fn print_reply(&self, request: Request) -> Outcome {
         let reply = self.send(request)?;
         if !reply.value_kept {
             output::warn(format!("entry {} is committed, but its reply is gone", reply.index));
         }
-        match reply.bytes() {
-            [] => print(reply.value),
-            bytes => print(Value::from(data_encoding::BASE64.encode(bytes))),
+        match (reply.bytes(), serde_json::from_slice(reply.bytes())) {
+            ([], _) => print(&reply.value),
+            (_, Ok(json)) if has_wide_integer(json) => print(compact(json)),
+            (bytes, _) => print(Value::from(data_encoding::BASE64.encode(bytes))),
         }
     }
 
