@@ -1,6 +1,10 @@
 //! The compiler explains what is missing if a type cannot be replicated.
 
-use std::path::{Path, PathBuf};
+#[path = "common/cargo.rs"]
+#[allow(dead_code)] // this test starts no program that Cargo has built
+mod cargo;
+
+use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,21 +34,29 @@ fn main() {
 }
 ";
 
-/// Returns the compiled libraries with this name in a folder, newest first.
-fn libraries(folder: &Path, name: &str) -> Vec<PathBuf> {
-    let files = fs::read_dir(folder).expect("the folder of this test").flatten();
-    let is_library = |path: &PathBuf| {
-        let file = path.file_name().and_then(|file| file.to_str()).unwrap_or_default();
-        file.starts_with(&format!("lib{name}-")) && file.ends_with(".rlib")
-    };
-    let mut found: Vec<PathBuf> = files.map(|file| file.path()).filter(is_library).collect();
-    found.sort_by_key(|path| fs::metadata(path).and_then(|file| file.modified()).ok());
-    found.reverse();
-    found
+/// Returns the arguments with which the compiler finds the libraries of this test.
+fn library_arguments() -> Vec<String> {
+    let mut arguments = Vec::new();
+    for artifact in cargo::build(&["--test", "compiler_errors"]) {
+        let name = artifact["target"]["name"].as_str().expect("a name");
+        let is_imported =
+            ["kontiki", "serde"].contains(&name) && artifact["target"]["kind"][0] == "lib";
+        for file in artifact["filenames"].as_array().expect("a list") {
+            let file = file.as_str().expect("a path");
+            let folder = Path::new(file).parent().expect("a folder");
+            arguments.push(format!("-Ldependency={}", folder.display()));
+            arguments.extend(is_imported.then(|| format!("--extern={name}={file}")));
+        }
+    }
+    // A library has several files in one folder, and Windows limits the length of a command.
+    arguments.sort();
+    arguments.dedup();
+    arguments
 }
 
-/// Compiles a program with these libraries, and returns the messages of the compiler.
-fn compile_with(kontiki: &Path, serde: &Path, source: &str) -> String {
+/// Compiles a program and returns the messages of the compiler.
+fn compile(source: &str) -> String {
+    static LIBRARY_ARGUMENTS: OnceLock<Vec<String>> = OnceLock::new();
     static RUNS: AtomicUsize = AtomicUsize::new(0);
     let number = RUNS.fetch_add(1, Ordering::SeqCst);
     let directory = env::temp_dir().join(format!("kontiki-errors-{}-{number}", process::id()));
@@ -54,37 +66,16 @@ fn compile_with(kontiki: &Path, serde: &Path, source: &str) -> String {
     let rustc = env::var("RUSTC").unwrap_or_else(|_| "rustc".to_string());
     let mut command = Command::new(rustc);
     command.args(["--edition=2024", "--emit=metadata", "--out-dir"]).arg(&directory);
-    let folder = kontiki.parent().expect("the folder of the library");
-    command.arg("-L").arg(format!("dependency={}", folder.display()));
-    for (name, path) in [("kontiki", kontiki), ("serde", serde)] {
-        command.arg("--extern").arg(format!("{name}={}", path.display()));
-    }
+    command.args(LIBRARY_ARGUMENTS.get_or_init(library_arguments));
     let output = command.arg(&file).output().expect("rustc runs");
     let _ = fs::remove_dir_all(&directory);
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Compiles a program and returns the messages of the compiler.
-fn compile(source: &str) -> String {
-    static LIBRARIES: OnceLock<(PathBuf, PathBuf)> = OnceLock::new();
-    let (kontiki, serde) = LIBRARIES.get_or_init(|| {
-        let program = env::current_exe().expect("the path of this test");
-        let folder = program.parent().expect("the folder of this test");
-        // The folder can contain libraries of earlier builds, which do not match each other.
-        let serde = libraries(folder, "serde");
-        let pairs = libraries(folder, "kontiki")
-            .into_iter()
-            .flat_map(|kontiki| serde.iter().map(move |serde| (kontiki.clone(), serde.clone())));
-        let mut messages = String::new();
-        for (kontiki, serde) in pairs {
-            messages = compile_with(&kontiki, &serde, COUNTER);
-            if !messages.contains("error") {
-                return (kontiki, serde);
-            }
-        }
-        panic!("the complete counter does not compile: {messages}");
-    });
-    compile_with(kontiki, serde, source)
+#[test]
+fn the_complete_counter_compiles() {
+    let messages = compile(COUNTER);
+    assert!(!messages.contains("error"), "{messages}");
 }
 
 #[test]

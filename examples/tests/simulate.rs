@@ -1,10 +1,10 @@
 //! Tests the example programs `simulate` and `simulate_my_machine`, and how the first one reports
 //! violations of a faulty state machine.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
-use std::{env, fs};
 
 use kontiki::sim::Simulation;
 use kontiki::{BoxError, Entry, StateMachine};
@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 
 use crate::simulate::{SimulationOptions, run_seeds, silence_panics_of_runs};
 
+#[path = "../../tests/common/cargo.rs"]
+mod cargo;
 #[path = "../simulate.rs"]
 #[allow(dead_code)] // `main` and the functions that only it uses
 mod simulate;
@@ -217,22 +219,7 @@ fn text(bytes: &[u8]) -> String {
 /// Returns the path of an example program. Builds the examples once, because they may be missing or
 /// outdated, depending on how this test was built.
 fn example(name: &str) -> PathBuf {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    let folder = FOLDER.get_or_init(|| {
-        let this = env::current_exe().unwrap();
-        let profile_dir = this.ancestors().nth(2).expect("target/<profile>/deps");
-        let profile = match profile_dir.file_name().and_then(|name| name.to_str()) {
-            Some("debug") | None => "dev",
-            Some(name) => name,
-        };
-        let building = Command::new(env!("CARGO"))
-            .args(["build", "--quiet", "--features", "sim", "--profile", profile])
-            .args(["--example", "simulate", "--example", "simulate_my_machine", "--target-dir"])
-            .arg(profile_dir.parent().expect("target"))
-            .current_dir(env!("CARGO_MANIFEST_DIR"))
-            .status();
-        assert!(building.unwrap().success(), "cannot build the examples");
-        profile_dir.join("examples")
-    });
-    folder.join(name)
+    static ARTIFACTS: OnceLock<Vec<Value>> = OnceLock::new();
+    let arguments = ["--features=sim", "--example=simulate", "--example=simulate_my_machine"];
+    cargo::executable(ARTIFACTS.get_or_init(|| cargo::build(&arguments)), name)
 }

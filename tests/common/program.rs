@@ -1,8 +1,11 @@
 //! Locates and builds the example programs, and runs single tests in separate processes.
 
+#[path = "cargo.rs"]
+mod cargo;
+
 use std::collections::BTreeMap;
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 
@@ -13,36 +16,13 @@ pub fn program() -> PathBuf {
     example("node")
 }
 
-/// Returns the path of an example program. For a test in `target/debug/deps/`, it is in
-/// `target/debug/examples/`. `cargo test` builds the examples, but `cargo test --test NAME` does
-/// not. In that case, this function builds the example.
+/// Returns the path of an example program. Builds it once, because `cargo test --test NAME` does
+/// not build the examples.
 pub fn example(name: &'static str) -> PathBuf {
     static BUILT: Mutex<BTreeMap<&str, PathBuf>> = Mutex::new(BTreeMap::new());
     let mut built = BUILT.lock().unwrap_or_else(PoisonError::into_inner);
-    built.entry(name).or_insert_with(|| build(name)).clone()
-}
-
-fn build(name: &str) -> PathBuf {
-    let this = env::current_exe().unwrap();
-    let profile_dir = this.ancestors().nth(2).expect("target/<profile>/deps");
-    let program = profile_dir.join("examples").join(name);
-    let built = |path: &Path| path.metadata().and_then(|meta| meta.modified());
-    if built(&program).is_ok_and(|at| at >= built(&this).unwrap()) {
-        return program;
-    }
-    // The program is missing, or it is older than this test and may be outdated.
-    let profile = match profile_dir.file_name().and_then(|name| name.to_str()) {
-        Some("debug") | None => "dev",
-        Some(name) => name,
-    };
-    let building = Command::new(env!("CARGO"))
-        .args(["build", "--quiet", "--example", name, "--profile", profile, "--target-dir"])
-        .arg(profile_dir.parent().expect("target"))
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .status();
-    assert!(building.unwrap().success(), "cannot build the example `{name}`");
-    assert!(program.exists(), "{} does not exist", program.display());
-    program
+    let build = || cargo::executable(&cargo::build(&["--example", name]), name);
+    built.entry(name).or_insert_with(build).clone()
 }
 
 /// Returns a command that starts this program again. `KONTIKI_RUNNER` is its emulator, if it needs one.

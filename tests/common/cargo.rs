@@ -1,0 +1,46 @@
+//! Builds targets with Cargo, which reports their files. The layout of its directories differs
+//! between versions.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+
+/// Runs `cargo build` with these arguments. Returns the messages about the selected targets and
+/// their dependencies, also about those that were up to date.
+pub fn build(arguments: &[&str]) -> Vec<Value> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["build", "--message-format=json-render-diagnostics"]).args(arguments);
+    // Cargo reuses the compiled dependencies only with the same packages, profile and directory.
+    cargo.arg("--manifest-path").arg(workspace_manifest());
+    cargo.args((!cfg!(debug_assertions)).then_some("--release"));
+    cargo.arg("--target-dir").arg(Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name(""));
+    // Cargo sets these variables for a test. The build script of ring depends on them, so Cargo
+    // would compile ring and the library again, both now and in the next `cargo test`.
+    for (name, _) in env::vars_os() {
+        let starts_with = |start| name.to_string_lossy().starts_with(start);
+        if ["CARGO_MANIFEST_", "CARGO_PKG_"].into_iter().any(starts_with) {
+            cargo.env_remove(name);
+        }
+    }
+    let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().expect("cargo starts");
+    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+    let messages = messages.map(|message| message.expect("JSON"));
+    messages.filter(|message| message["reason"] == "compiler-artifact").collect()
+}
+
+fn workspace_manifest() -> String {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["locate-project", "--workspace", "--message-format=plain"]);
+    let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().expect("cargo starts");
+    String::from_utf8(output.stdout).expect("UTF-8").trim_end().to_string()
+}
+
+/// Returns the path of the program with this name, from the result of `build`.
+pub fn executable(artifacts: &[Value], name: &str) -> PathBuf {
+    let mut named = artifacts.iter().filter(|artifact| artifact["target"]["name"] == name);
+    let path = named.find_map(|artifact| artifact["executable"].as_str());
+    path.unwrap_or_else(|| panic!("Cargo has not built the program `{name}`")).into()
+}
