@@ -221,6 +221,40 @@ pub use runtime::typed_client::{Client, Endpoint, PendingReply};
 pub use storage::{inspect, inspect_summary};
 pub use types::membership::address::NodeAddress;
 
+/// What the Python package needs beyond the public API. It can change in any release.
+#[doc(hidden)]
+pub mod bindings {
+    use std::time::Duration;
+
+    pub use crate::api::client::ledger::WriteKind;
+    pub use crate::runtime::exit::{END_LIMIT, finish_process};
+    pub use crate::runtime::node::stop_all;
+    use crate::shared::{Operation, SharedClient};
+    use crate::{CloseError, Pending, RaftNode, Remote, Request, RequestError};
+
+    type Sent = Result<Pending, RequestError>;
+
+    /// Like `RaftNode::client_request`, for a call with its own name and refusals.
+    pub fn send_to_node(node: &RaftNode, request: Request, kind: &'static WriteKind) -> Sent {
+        node.send_from(request, node.client_side().origin(kind))
+    }
+
+    /// Like `send_to_node`.
+    pub fn send_to_remote(remote: &Remote, request: Request, kind: &'static WriteKind) -> Sent {
+        remote.send_from(request, remote.client_side().origin(kind))
+    }
+
+    /// Like `RaftNode::stop`, but waits for this time, and returns the failures.
+    pub fn stop(node: &RaftNode, limit: Duration) -> Result<(), CloseError> {
+        node.stop_within(limit)
+    }
+
+    /// Like `SharedClient::flush`, but leaves the failures to a later call.
+    pub fn earlier_commands(shared: &SharedClient) -> Operation<()> {
+        shared.earlier_commands()
+    }
+}
+
 /// How to use the library, operate a cluster, and test your program.
 ///
 /// | question | chapter |

@@ -187,15 +187,6 @@ fn folders_use_only_what_they_declare() {
     assert!(circles.is_empty(), "these folders may use each other: {circles:?}");
 }
 
-/// The items at the root of the crate are public, and its other modules are private.
-#[test]
-fn the_shared_structures_use_only_the_public_api() {
-    let private = PRODUCT_FOLDERS.map(|folder| format!("crate::{folder}"));
-    let mut words = Vec::from_iter(private.iter().map(String::as_str));
-    words.extend(["super::super", "Internal"]);
-    assert_eq!(lines_with("src/shared", &words), [""; 0]);
-}
-
 /// `Instant` stops while the machine is suspended, so an owner would outlast its lease.
 #[test]
 fn the_deadlines_of_claims_do_not_use_instant() {

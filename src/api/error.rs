@@ -346,17 +346,30 @@ impl fmt::Debug for RequestError {
 /// text, and recognize it.
 pub(crate) const NODE_WAS_REMOVED: &str = "this node was removed from its cluster";
 
-/// The commands of a [`Remote`](crate::Remote) that have failed although nobody waited for them, or
-/// that were still pending when it was [closed](crate::Remote::close).
+/// The writes that have failed although nobody has read their results, or that were still pending at
+/// the [end of their client](crate::guide::requests#results-that-nobody-reads).
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CloseError {
-    /// Number of commands that were not committed, and never will be.
+    /// Number of commands that will never be committed, or that the state machine has refused.
     pub failed: usize,
     /// Number of commands that may have been committed, or may still be.
     pub unknown: usize,
     /// Why the last of them has failed.
     pub reason: String,
+}
+
+impl CloseError {
+    /// Adds the counts of later failures, and takes their reason.
+    pub(crate) fn followed_by(self, later: CloseError) -> CloseError {
+        let (failed, unknown) = (self.failed + later.failed, self.unknown + later.unknown);
+        CloseError { failed, unknown, reason: later.reason }
+    }
+
+    /// Adds the reason why the cluster has not answered.
+    pub(crate) fn explained(self, problem: &str) -> CloseError {
+        CloseError { reason: format!("{}; {problem}", self.reason), ..self }
+    }
 }
 
 impl fmt::Display for CloseError {

@@ -8,6 +8,7 @@
 //! structured fields. All other messages go to the `log` crate, as text.
 
 use std::fmt;
+use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::Thread;
 
@@ -73,6 +74,16 @@ pub(crate) fn write(level: Level, node: &str, text: fmt::Arguments<'_>, fields: 
         log::log!(target: "kontiki", level, "{node}: {text}{fields}");
     };
     let _ = catch_unwind(AssertUnwindSafe(log));
+}
+
+/// Logs the loss of writes as an error. Without a logger, it goes to the standard error, because no
+/// call reports it.
+pub(crate) fn write_loss(node: &str, text: fmt::Arguments<'_>) {
+    if is_enabled(Level::Error) {
+        write(Level::Error, node, text, Fields::default());
+    } else {
+        let _ = io::stderr().write_all(format!("kontiki: {node}: {text}\n").as_bytes());
+    }
 }
 
 /// End of the names of threads in which a state machine runs. The name of the node is in front of it.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 
 use crate::api::callback_guard;
+use crate::api::client::ledger::NewCommand;
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
@@ -29,13 +30,22 @@ pub(super) struct NodeAccess<'a> {
 
 impl NodeAccess<'_> {
     /// Checks a request, and queues it for the thread of the node.
-    pub(super) fn request(&self, request: Request) -> Result<Pending, RequestError> {
+    pub(super) fn request(
+        &self,
+        request: Request,
+        command: Option<NewCommand>,
+    ) -> Result<Pending, RequestError> {
         let label = request.label();
         let recorder = &self.mailbox.recorder;
-        self.enqueue_request(request).inspect_err(|_| recorder.record_failed_request(label))
+        self.enqueue_request(request, command)
+            .inspect_err(|_| recorder.record_failed_request(label))
     }
 
-    fn enqueue_request(&self, mut request: Request) -> Result<Pending, RequestError> {
+    fn enqueue_request(
+        &self,
+        mut request: Request,
+        command: Option<NewCommand>,
+    ) -> Result<Pending, RequestError> {
         if let Some(error) = self.mailbox.request_error() {
             return Err(error);
         }
@@ -49,11 +59,12 @@ impl NodeAccess<'_> {
             self.check_command(buf)?;
         }
         let (sender, receiver) = oneshot::channel();
-        let responder = Responder::acquire(&self.mailbox.limiter, bytes, sender)?;
+        let mut responder = Responder::acquire(&self.mailbox.limiter, bytes, sender)?;
         // Check again: the request is counted now, so a run that ends waits for it.
         if let Some(error) = self.mailbox.request_error() {
             return Err(error);
         }
+        responder.command = command.map(NewCommand::open);
         self.mailbox.enqueue(NodeInput::Request(responder, request));
         Ok(Pending::new(receiver, self.mailbox.process))
     }

@@ -18,6 +18,7 @@ use mio::Waker;
 use parking_lot::{Mutex, RwLock};
 
 use crate::api::callback_guard::{Process, drop_without_panic};
+use crate::api::client::ledger::OpenCommand;
 use crate::api::client::{Request, RequestResult};
 use crate::api::entry::Entry;
 use crate::api::error::{Error, RequestError};
@@ -144,6 +145,8 @@ pub(crate) struct Responder {
     pub(crate) label: Option<RequestLabel>,
     /// When the node's thread received the request.
     pub(crate) received_at: Time,
+    /// Set for a write of the program.
+    pub(crate) command: Option<OpenCommand>,
     bytes: u32,
     limiter: Arc<RequestLimiter>,
 }
@@ -164,6 +167,7 @@ impl Responder {
             sender: Some(sender),
             label: None,
             received_at: Time(0),
+            command: None,
             bytes: size,
             limiter: Arc::clone(limiter),
         };
@@ -185,16 +189,26 @@ impl Responder {
     #[inline]
     pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
         let Some(sender) = self.sender.take() else { return Ok(()) };
+        let command = self.command.take();
         // A client at the limit may send its next request as soon as it has the answer.
         drop(self);
         // The waker is code of the user. Its panics must not stop the node.
-        let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
-        sent.unwrap_or(Ok(()))
+        let send = |it| catch_unwind(AssertUnwindSafe(|| sender.send(it))).unwrap_or(Ok(()));
+        match command {
+            Some(command) => command.end(answer, send),
+            None => send(answer),
+        }
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
+        // Only a panic of the node drops a write without an answer.
+        if let (Some(command), Some(sender)) = (self.command.take(), &mut self.sender) {
+            let is_unread = sender.is_canceled();
+            let _ = command
+                .end(Err(RequestError::Unknown), |it| if is_unread { Err(it) } else { Ok(()) });
+        }
         drop_without_panic(self.sender.take());
         self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
     }

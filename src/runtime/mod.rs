@@ -11,6 +11,7 @@
 //! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
 //! | `migrate` | the conversion of a directory of the first release |
 //! | `remote` | `Remote`, its thread, and the thread that serves it in a node |
+//! | `client_side`, `exit` | the order of a client's reads, its end, and the exit of the process |
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
@@ -23,9 +24,11 @@
 mod access;
 mod apply_thread;
 mod batching;
+pub(crate) mod client_side;
 pub(crate) mod clock;
 mod disk_thread;
 mod event_loop;
+pub(crate) mod exit;
 pub(crate) mod export;
 mod forwarded_check;
 mod logging;

@@ -3,20 +3,24 @@
 use std::fmt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use log::Level;
 use mio::{Poll, Waker};
 use parking_lot::Mutex;
 
 use crate::api::callback_guard;
+use crate::api::client::ledger::WriteKind;
 use crate::api::client::{Pending, Request};
 use crate::api::config::Config;
-use crate::api::error::{Error, RequestError};
+use crate::api::error::{CloseError, Error, RequestError};
 use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
 use crate::api::status::Status;
 use crate::raft::PersistedState;
 use crate::runtime::access::NodeAccess;
+use crate::runtime::client_side::{self, ClientSide, Origin, deadline_after};
+use crate::runtime::exit::{self, END_LIMIT};
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
 use crate::runtime::{self, NodeThread, StoppedNode};
 use crate::types::ids::NodeId;
@@ -62,13 +66,19 @@ use crate::types::ids::NodeId;
 #[derive(Clone)]
 pub struct RaftNode {
     inner: Arc<SharedNode>,
+    /// `None` in a weak handle.
+    _owner: Option<Arc<Owner>>,
 }
+
+/// Stops the node when it is dropped.
+struct Owner(Arc<SharedNode>);
 
 /// The data that all clones of a `RaftNode` share.
 struct SharedNode {
     mailbox: Arc<Mailbox>,
     config: Config,
     name: String,
+    client_side: ClientSide,
     lifecycle: Mutex<Lifecycle>,
 }
 
@@ -144,8 +154,9 @@ impl RaftNode {
             return Err(error);
         }
         let lifecycle = Mutex::new(Lifecycle { run: 1, thread });
-        let inner = SharedNode { mailbox, config, name: name.to_string(), lifecycle };
-        Ok(RaftNode { inner: Arc::new(inner) })
+        let (name, client_side) = (name.to_string(), ClientSide::new(name, &config));
+        let inner = Arc::new(SharedNode { mailbox, config, name, client_side, lifecycle });
+        Ok(RaftNode { _owner: Some(Arc::new(Owner(Arc::clone(&inner)))), inner })
     }
 
     /// Starts the node, which then joins its cluster. Blocks until the threads of the node are
@@ -204,6 +215,7 @@ impl RaftNode {
                 return Err(error);
             }
         }
+        self.inner.client_side.ledger().reopen();
         let result = self.inner.mailbox.start(lifecycle.run).recv();
         if let Ok(Ok(())) = result {
             return Ok(());
@@ -218,12 +230,16 @@ impl RaftNode {
 
     /// Stops the node. It remains a member of the cluster.
     ///
-    /// A leader first transfers its leadership to the voter with the highest priority
+    /// It first refuses new commands, releases the locks, jobs and held keys of this node, and waits up
+    /// to 3 s for the pending commands of the program. It logs an error if some remain, or if a command
+    /// has [failed unread](crate::guide::requests#results-that-nobody-reads).
+    ///
+    /// A leader then transfers its leadership to the voter with the highest priority
     /// among those that answer and have all committed entries, so that
     /// the cluster does not have to wait for an election. This takes some milliseconds. It is
     /// limited to two heartbeat intervals, and to one second.
     ///
-    /// Pending requests end with [`RequestError::Unknown`] if they may have been committed, and
+    /// Remaining requests end with [`RequestError::Unknown`] if they may have been committed, and
     /// otherwise with [`RequestError::Stopped`]. This function blocks until the node's threads have
     /// ended and the socket and the directory are released. Another `RaftNode` can then use them
     /// immediately.
@@ -254,8 +270,8 @@ impl RaftNode {
     ///
     /// The commands that one thread sends to one node are applied in the order of its calls, even
     /// if it does not wait for their replies. A query reflects everything that was committed before
-    /// it was sent. With [`Request::after_commands`], it also waits for the pending commands of its
-    /// node. The [guide](crate::guide::requests#order) has the details.
+    /// it was sent, and the earlier commands that this function has sent to the node. The
+    /// [guide](crate::guide::requests#order) has the details.
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, RequestError};
@@ -286,7 +302,7 @@ impl RaftNode {
     /// - [`RequestError::Forked`]: The process was [forked](RaftNode#fork) after the node was
     ///   created.
     pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
-        self.inner.access().request(request.into())
+        self.send_from(request.into(), self.inner.client_side.origin(&WriteKind::REQUEST))
     }
 
     /// Returns the status of this node: its role, the leader, the newest committed entry and the
@@ -294,6 +310,29 @@ impl RaftNode {
     /// linearizable read, use [`Request::query`]. See [`Status`] for an example.
     pub fn check_committed_entry(&self) -> Status {
         self.inner.access().status()
+    }
+
+    #[inline]
+    pub(crate) fn send_from(
+        &self,
+        request: Request,
+        origin: Origin<'_>,
+    ) -> Result<Pending, RequestError> {
+        client_side::send(request, origin, |it, command| self.inner.access().request(it, command))
+    }
+
+    pub(crate) fn client_side(&self) -> &ClientSide {
+        &self.inner.client_side
+    }
+
+    /// Like `stop`, but waits for this time, and returns the failures instead of logging them.
+    pub(crate) fn stop_within(&self, limit: Duration) -> Result<(), CloseError> {
+        self.inner.stop_within(limit)
+    }
+
+    /// Returns a handle that does not keep the node running.
+    pub(crate) fn weak(&self) -> RaftNode {
+        RaftNode { inner: Arc::clone(&self.inner), _owner: None }
     }
 
     pub(crate) fn config(&self) -> &Config {
@@ -306,23 +345,49 @@ impl RaftNode {
     }
 }
 
+/// Stops several nodes of this process, and logs their failures. None leaves its cluster before all have
+/// released their claims and finished their commands.
+pub fn stop_all(nodes: &[RaftNode]) {
+    let deadline = deadline_after(END_LIMIT);
+    nodes.iter().for_each(|node| node.client_side().ledger().begin_end());
+    nodes.iter().for_each(|node| _ = node.client_side().end(deadline));
+    nodes.iter().for_each(|node| node.client_side().ledger().log(node.stop_within(Duration::ZERO)));
+}
+
 impl SharedNode {
     fn access(&self) -> NodeAccess<'_> {
         NodeAccess { mailbox: &self.mailbox, config: &self.config }
     }
 
-    /// Stops the node, unless this process was forked.
     fn stop(&self) {
+        self.client_side.ledger().log(self.stop_within(END_LIMIT));
+    }
+
+    /// Stops the node, unless this process was forked.
+    fn stop_within(&self, limit: Duration) -> Result<(), CloseError> {
         if !self.mailbox.process.is_current() {
-            return;
+            return Ok(());
         }
         if callback_guard::inside_node() {
-            return self.mailbox.request_stop();
+            self.mailbox.request_stop();
+            return Ok(());
         }
+        let (deadline, mut problem) = (deadline_after(limit), None);
         let mut lifecycle = self.lifecycle.lock();
+        if self.mailbox.run_state() == RunState::Running {
+            if !self.client_side.end(deadline) {
+                problem = Some(self.access().status().health().to_string());
+            }
+            let own = self.config.settings().nodes.iter().find(|node| node.name == self.name);
+            own.inspect(|own| exit::wait_for_users_of(&own.address, deadline));
+        }
         if let Ok(stopped_node) = self.join(&mut lifecycle) {
             lifecycle.thread = ThreadState::Stopped(stopped_node);
         }
+        let result = self.client_side.ledger().take_failures();
+        // From now on, the mailbox refuses requests, with the cause of a failure.
+        self.client_side.ledger().finish_end();
+        result.map_err(|error| problem.iter().fold(error, |error, it| error.explained(it)))
     }
 
     /// Stops the thread if it runs, and returns its state.
@@ -405,21 +470,19 @@ fn io_error(doing: &str) -> impl FnOnce(std::io::Error) -> Error + '_ {
     move |source| Error::Io { doing: doing.to_string(), source }
 }
 
-impl Drop for SharedNode {
+impl Drop for Owner {
     fn drop(&mut self) {
-        if !self.mailbox.process.is_current() {
+        let Owner(node) = self;
+        if !node.mailbox.process.is_current() {
             // The thread does not exist in this process, so it cannot be detached.
-            std::mem::forget(std::mem::replace(
-                &mut self.lifecycle.get_mut().thread,
-                ThreadState::Lost,
-            ));
-            return;
+            return std::mem::forget(Arc::clone(node));
         }
-        self.stop();
+        node.stop();
         // In a callback, `stop` does not end a thread that was never started. Nothing can start it
         // any more, so end it here.
-        if let ThreadState::Running(_) = self.lifecycle.get_mut().thread {
-            self.mailbox.enqueue(NodeInput::Stop(self.lifecycle.get_mut().run));
+        let lifecycle = node.lifecycle.lock();
+        if let ThreadState::Running(_) = lifecycle.thread {
+            node.mailbox.enqueue(NodeInput::Stop(lifecycle.run));
         }
     }
 }

@@ -71,69 +71,109 @@ pub(super) struct Watcher {
     pub skips_other_types: bool,
 }
 
+/// The pages that a read has received.
+#[derive(Default)]
+struct Pages {
+    version: u64,
+    is_complete: bool,
+    /// The last change of each key. A key that has changed between two pages appears in both.
+    newest: BTreeMap<Text, Change>,
+}
+
+impl Pages {
+    fn add(&mut self, page: Page) {
+        if page.is_reset {
+            *self = Pages { is_complete: true, ..Pages::default() };
+        }
+        self.version = page.after.max(page.base);
+        for change in page.items {
+            match change.value {
+                // Otherwise, keys that come and go would add up.
+                None if self.is_complete => self.newest.remove(&change.key),
+                _ => self.newest.insert(change.key.clone(), change),
+            };
+        }
+    }
+}
+
+/// Reads all keys at once after version 0, and otherwise waits for a change.
+async fn ask_or_wait<T: DeserializeOwned>(
+    wait: &Wait,
+    query: Query,
+    after: u64,
+) -> Result<Option<T>, Error> {
+    if after == 0 { wait.connection.ask(query).await.map(Some) } else { wait.round(&query).await }
+}
+
 impl Watcher {
     pub async fn changes<V: DeserializeOwned>(self, mut since: u64) -> Result<Changes<V>, Error> {
         let wait = self.connection.start_wait()?;
         loop {
             let (cluster_changes, time) = (self.connection.cluster_changes(), wait.check_time());
-            let page = self.read(&wait, since).await;
+            let read = self.read(&wait, since).await;
             if self.connection.cluster_changes() != cluster_changes {
                 // Below feature level 3, the versions of a restored cluster stand for other writes.
                 since = 0;
                 continue;
             }
-            match page? {
-                Some(page) if page.is_reset || !page.items.is_empty() => return self.decode(page),
+            match read? {
+                Some(all) if all.is_complete || !all.newest.is_empty() => return self.decode(all),
                 // Only other keys have changed. If the time had passed, the read was linearizable.
-                Some(page) => since = time.map(|()| page.after.max(page.base))?,
+                Some(all) => since = time.map(|()| all.version)?,
                 None => {}
             }
         }
     }
 
-    fn query(&self, after: u64, base: u64) -> Query {
-        let map = self.map.clone();
-        match &self.keys {
-            Keys::One(key) => {
-                v1::Query::Changes { map, key: Some(key.clone()), after, base }.into()
-            }
-            Keys::Prefix(prefix) if prefix.is_empty() => {
-                v1::Query::Changes { map, key: None, after, base }.into()
-            }
-            Keys::Prefix(prefix) => {
-                v2::Query::Changes { map, prefix: prefix.clone(), after, base }.into()
-            }
-        }
-    }
-
     /// Returns all pages as one, or `None` if nothing has changed for a few seconds.
-    async fn read(&self, wait: &Wait, since: u64) -> Result<Option<Page>, Error> {
-        let first = match since {
-            0 => Some(wait.connection.ask(self.query(0, 0)).await?),
-            _ => wait.round(&self.query(since, 0)).await?,
-        };
-        let Some(mut all): Option<Page> = first else { return Ok(None) };
-        while all.has_more
-            && let Some(mut next) =
-                wait.connection.try_ask::<Page>(&self.query(all.after, all.base)).await?
-        {
-            if !next.is_reset {
-                all.items.append(&mut next.items);
-                (next.is_reset, next.items) = (all.is_reset, all.items);
-            }
-            all = next;
+    async fn read(&self, wait: &Wait, since: u64) -> Result<Option<Pages>, Error> {
+        let check_read_time = self.connection.timer();
+        let Some(mut page) = self.first_page(wait, since).await? else { return Ok(None) };
+        // A watch may have used its time for the wait, so its pages get the time of a request.
+        let check_watch_time = wait.connection.timer();
+        // The first page has followed the commands of the client.
+        let (connection, mut all) = (wait.connection.detached(), Pages::default());
+        loop {
+            let Page { after, base, has_more, pinned_at, .. } = page;
+            all.add(page);
+            let (true, Keys::Prefix(prefix)) = (has_more, &self.keys) else { return Ok(Some(all)) };
+            if since == 0 { check_read_time() } else { check_watch_time() }?;
+            let (map, prefix) = (self.map.clone(), prefix.clone());
+            let query = v2::Query::Changes { map, prefix, after, base, pinned_at }.into();
+            let Some(next) = connection.try_ask(&query).await? else { return Ok(Some(all)) };
+            page = next;
         }
-        Ok(Some(all))
     }
 
-    fn decode<V: DeserializeOwned>(&self, page: Page) -> Result<Changes<V>, Error> {
+    async fn first_page(&self, wait: &Wait, after: u64) -> Result<Option<Page>, Error> {
+        let (map, base) = (self.map.clone(), 0);
+        let key = match &self.keys {
+            Keys::One(key) => Some(key.clone()),
+            Keys::Prefix(prefix) if prefix.is_empty() => None,
+            Keys::Prefix(prefix) => {
+                let (prefix, pinned_at) = (prefix.clone(), None);
+                let query = v2::Query::Changes { map, prefix, after, base, pinned_at };
+                return ask_or_wait(wait, query.into(), after).await;
+            }
+        };
+        let query = v1::Query::Changes { map, key, after, base };
+        let page: Option<v1::Page> = ask_or_wait(wait, query.into(), after).await?;
+        Ok(page.map(|(is_reset, after, base, has_more, items)| Page {
+            is_reset,
+            after,
+            base,
+            has_more,
+            items,
+            pinned_at: None,
+        }))
+    }
+
+    fn decode<V: DeserializeOwned>(&self, pages: Pages) -> Result<Changes<V>, Error> {
         let (changed, removed, other_types) = Default::default();
-        let (version, is_complete) = (page.after.max(page.base), page.is_reset);
+        let Pages { version, is_complete, newest } = pages;
         let mut changes = Changes { version, is_complete, changed, removed, other_types };
-        // A key that has changed between two pages appears in both.
-        let newest = BTreeMap::from_iter(page.items.iter().map(|change| (&change.key, change)));
         for Change { key, version, value } in newest.into_values() {
-            match value.as_ref().map(|json| Versioned::decode(&self.map, key, *version, json)) {
+            match value.as_ref().map(|json| Versioned::decode(&self.map, &key, version, json)) {
                 Some(Ok(item)) => _ = changes.changed.insert(key.to_string(), item),
                 Some(Err(_)) if self.skips_other_types => {
                     _ = changes.other_types.insert(key.to_string())

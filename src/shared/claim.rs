@@ -5,23 +5,25 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::api::client::ledger::Tracking;
+use crate::runtime::client_side::Releasable;
 use crate::{Client, Status, monotonic_time};
 
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{ClaimId, v1, v2};
+use super::format::{ClaimId, Command, v1, v2};
 use super::state::Shared;
 use super::tenure::{Limits, Tenure};
 
 pub(super) struct Claim {
     pub id: ClaimId,
-    /// Keeps a node running, but not a remote client.
+    /// Does not keep its node or its remote client running.
     pub connection: Connection,
     /// `Connection::cluster_changes` at the start. A restored cluster can have an earlier state of
     /// the claim, such as a wait or another job.
@@ -34,8 +36,31 @@ pub(super) struct Claim {
     is_format_2: AtomicBool,
     /// Whether a transaction has removed its job, so that it needs no release.
     is_done: AtomicBool,
+    /// Whether the program has received it.
+    is_started: AtomicBool,
+    /// Number of times that the program has polled the wait for it.
+    polls: AtomicU64,
     tenure: Mutex<Tenure>,
     waiters: Mutex<Waiters>,
+}
+
+/// The way in which a claim ends.
+#[derive(Clone, Copy)]
+pub(super) enum Release {
+    Done,
+    NotDone,
+    /// The program has not received the claim, so a job counts no attempt.
+    Unused,
+}
+
+impl Release {
+    pub fn command(self, claim: &Claim) -> Command {
+        let id = claim.id;
+        match self {
+            Release::Unused if claim.is_format_2() => v2::Action::Withdraw { id }.into(),
+            _ => v1::Action::Release { id, is_done: matches!(self, Release::Done) }.into(),
+        }
+    }
 }
 
 /// The futures that wait for the loss, by their numbers.
@@ -60,12 +85,12 @@ impl Claim {
         connection: Connection,
         member_token: Option<u64>,
         limits: Limits,
-    ) -> Result<Claim, Error> {
+    ) -> Result<Arc<Claim>, Error> {
         // Forked processes would repeat the numbers of any generator in memory.
         let random = getrandom::u64()
             .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
         let now = monotonic_time();
-        Ok(Claim {
+        let claim = Arc::new(Claim {
             id: (now.as_micros() as u64, random),
             cluster_changes: connection.cluster_changes(),
             connection,
@@ -73,9 +98,13 @@ impl Claim {
             process_id: std::process::id(),
             is_format_2: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
+            is_started: AtomicBool::new(false),
+            polls: AtomicU64::new(0),
             tenure: Mutex::new(Tenure::new(limits, now)),
             waiters: Mutex::default(),
-        })
+        });
+        claim.connection.client_side().add_claim(Arc::<Claim>::downgrade(&claim))?;
+        Ok(claim)
     }
 
     pub fn has_lease(&self) -> bool {
@@ -88,6 +117,30 @@ impl Claim {
 
     pub fn set_format_2(&self, is_format_2: bool) {
         self.is_format_2.store(is_format_2, Ordering::Relaxed);
+    }
+
+    /// Counts a poll of the wait, and returns its number.
+    pub fn count_poll(&self) -> u64 {
+        self.polls.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    pub fn last_poll(&self) -> u64 {
+        self.polls.load(Ordering::Relaxed)
+    }
+
+    pub fn on_started(&self) {
+        self.is_started.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the release for a claim that the program has not finished.
+    pub fn unfinished(&self) -> Release {
+        if self.is_started.load(Ordering::Relaxed) { Release::NotDone } else { Release::Unused }
+    }
+
+    /// Records that a release follows, and wakes the futures of `lost`.
+    pub fn start_release(&self) {
+        self.update(Tenure::on_releasing);
+        self.wake_if_lost();
     }
 
     /// Calls a function with the state and the time.
@@ -161,9 +214,30 @@ impl Claim {
     }
 }
 
+impl Releasable for Claim {
+    fn lose(&self) -> bool {
+        let was_held = !self.time_left().is_zero();
+        self.start_release();
+        was_held
+    }
+
+    fn release(&self) {
+        drop(self.connection.send(Tracking::Claim, Ok(&self.unfinished().command(self))));
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        // A forked child may have inherited the lock of the table in any state.
+        if self.process_id == std::process::id() {
+            self.connection.client_side().remove_claim(self);
+        }
+    }
+}
+
 /// Renews the leases of claims of format 2, or that of one claim of format 1. It does not wait behind
 /// the client's other requests.
-pub(super) async fn renew(connection: Connection, claims: Vec<Arc<Claim>>) -> Result<(), Error> {
+pub(super) async fn renew(connection: &Connection, claims: Vec<Arc<Claim>>) -> Result<(), Error> {
     let (connection, sent_at) = (connection.urgent(), monotonic_time());
     let exist = match &claims[..] {
         [claim] if !claim.is_format_2() => {
@@ -189,12 +263,12 @@ pub(super) async fn confirm(
     let read = move |state: &Shared| {
         (Vec::from_iter(ids.into_iter().map(|id| state.has_claim(id))), state.lacks_delay(&name))
     };
-    let (exist, lacks_delay) = member.query(read).await?;
+    let (exist, lacks_delay) = member.detached().query(read).await?;
     claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
     // A lock can be held since before an upgrade, when the session could not state its delay.
     let join = connection.join_command(&member.node().check_committed_entry());
     if lacks_delay && join.is_format_2() {
-        drop(connection.send(join));
+        drop(connection.detached().send(Tracking::Claim, Ok(&join)));
     }
     Ok(())
 }

@@ -9,16 +9,19 @@ use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use serde_json::Value;
 
+use crate::api::client::ledger::Tracking;
 use crate::monotonic_time;
 
-use super::claim::{self, Claim};
+use super::attention::attend;
+use super::claim::{self, Claim, Release};
 use super::connection::{Connection, Wait, is_refused, millis};
 use super::error::Error;
 use super::format::v2::{ClaimState, Holder, Target};
 use super::format::{ClaimId, Command, Text, v1, v2};
-use super::keeper::{self, Duty, Release};
+use super::keeper::{self, Duty};
 use super::operation::Operation;
-use super::tenure::{Limits, Start, Tenure};
+use super::tenure::{Limits, Start};
+use super::writes;
 
 /// Creates the claims of a client.
 #[derive(Clone)]
@@ -52,13 +55,15 @@ impl Claimer {
             let (holder, member_token) = self.holder(&wait).await?;
             // If this future is dropped from now on, the claim is released.
             let mut owned = self.new_claim(member_token)?;
-            match self.attempt(&mut owned, (&target, holder), &wait).await {
+            let (claim, keeper) = (Arc::clone(&owned.claim), owned.keeper.clone());
+            match attend(&claim, &keeper, self.attempt(&mut owned, (&target, holder), &wait)).await
+            {
                 Ok(Some(state)) => return Ok((owned, state)),
                 Ok(None) => {}
                 Err(Error::TimedOut) => {
                     // The process may end now, and must not stay in the queue. If the release fails,
                     // the keeper repeats it.
-                    let _ = owned.send_release(&wait.connection, Release::Unused).await;
+                    owned.withdraw(&wait.connection).await;
                     return Err(Error::TimedOut);
                 }
                 Err(error) => return Err(error),
@@ -140,6 +145,8 @@ impl Claimer {
         let (None, Some(member)) = (self.lease, self.connection.as_member()) else {
             return Ok((Holder::Lease { ttl_ms: self.lease.map_or(0, millis) }, None));
         };
+        // A short timeout must not refuse a free lock, so the session gets the time of a request.
+        let check_time = wait.connection.timer();
         loop {
             let status = member.node().check_committed_entry();
             // The command changes when the node learns of feature level 3.
@@ -152,7 +159,7 @@ impl Claimer {
                 }
                 (Some(_), None) => {
                     self.state.lock().session = None;
-                    wait.check_time()?;
+                    check_time()?;
                     wait.connection.pause().await?;
                 }
                 (None, _) => {
@@ -170,13 +177,12 @@ impl Claimer {
             keeper.map_err(|error| Error::Limit(format!("cannot start a thread: {error}")))?;
         state.keeper = Some(keeper.clone());
         let limits = self.lease.map_or(self.connection.member_limits, Limits::of_lease);
-        let claim = Arc::new(Claim::new(self.connection.for_keeper(), member_token, limits)?);
+        let claim = Claim::new(self.connection.for_keeper(), member_token, limits)?;
         Ok(OwnedClaim {
             claim,
             connection: self.connection.within(None),
             keeper,
             token: 0,
-            is_started: false,
             is_gone: false,
         })
     }
@@ -199,12 +205,10 @@ fn from_format_1((ticket, token, job): v1::ClaimState) -> ClaimState {
 /// A claim that may exist in the cluster. It is released on drop.
 pub(super) struct OwnedClaim {
     pub claim: Arc<Claim>,
-    /// Keeps a remote client running until the release is sent.
+    /// Keeps the node or the remote client running until the release is sent.
     connection: Connection,
     keeper: Sender<Duty>,
     pub token: u64,
-    /// Whether the program has received it.
-    is_started: bool,
     /// Whether the cluster has confirmed that the claim does not exist.
     is_gone: bool,
 }
@@ -272,11 +276,11 @@ impl OwnedClaim {
             let (connection, claim) = (wait.connection.clone(), Arc::clone(&self.claim));
             match connection.as_member().filter(|_| !claim.has_lease()) {
                 Some(member) => claim::confirm(connection, member, vec![claim]).await?,
-                None => claim::renew(connection, vec![claim]).await?,
+                None => claim::renew(&connection, vec![claim]).await?,
             }
             is_just_confirmed = true;
         }
-        self.is_started = true;
+        self.claim.on_started();
         Ok(true)
     }
 
@@ -295,38 +299,43 @@ impl OwnedClaim {
 
     /// Ends the claim. Fails with `Lost` if it was lost before. Its job is not done then, because
     /// the worker may have stopped for this reason.
-    pub async fn release(mut self, release: Release) -> Result<(), Error> {
-        let connection = self.connection.clone();
-        let was_held =
-            !self.time_left().is_zero() && self.send_release(&connection, release).await?;
-        if was_held || self.claim.is_done() { Ok(()) } else { Err(Error::Lost) }
+    pub fn release(mut self, release: Release) -> Operation<()> {
+        if self.claim.is_done() {
+            return Operation::lazy(async { Ok(()) });
+        }
+        let tracking = match release {
+            Release::Done => Tracking::Write(&writes::DONE),
+            Release::NotDone | Release::Unused => Tracking::Claim,
+        };
+        if self.time_left().is_zero() {
+            let failed = self.connection.start_write(tracking, Err(Error::Lost));
+            return Operation::lazy(failed);
+        }
+        self.claim.start_release();
+        let sent = self.connection.start_write(tracking, Ok(release.command(&self.claim)));
+        Operation::lazy(async move {
+            let existed = sent.await?;
+            self.is_gone = true;
+            if existed || self.claim.is_done() { Ok(()) } else { Err(Error::Lost) }
+        })
     }
 
-    /// Returns whether the claim existed.
-    async fn send_release(
-        &mut self,
-        connection: &Connection,
-        release: Release,
-    ) -> Result<bool, Error> {
-        self.start_release();
-        let existed = !self.is_gone && connection.command(release.command(&self.claim)).await?;
-        self.is_gone = true;
-        Ok(existed)
-    }
-
-    fn start_release(&self) {
-        self.claim.update(Tenure::on_releasing);
-        self.claim.wake_if_lost();
+    /// Ends a claim that the program has not received.
+    async fn withdraw(&mut self, connection: &Connection) {
+        self.claim.start_release();
+        let command = Release::Unused.command(&self.claim);
+        if !self.is_gone && connection.command::<bool>(command).await.is_ok() {
+            self.is_gone = true;
+        }
     }
 }
 
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
-        self.start_release();
-        let release = if self.is_started { Release::NotDone } else { Release::Unused };
+        self.claim.start_release();
         let _ = self.keeper.send(match self.is_gone || self.claim.is_done() {
             true => Duty::Forget(self.claim.id),
-            false => Duty::release(&self.claim, release),
+            false => Duty::release(&self.claim, self.claim.unfinished()),
         });
     }
 }

@@ -25,9 +25,11 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 /// [`Shared`](super::Shared).
 ///
 /// It is a cheap handle, which keeps its node or its remote client running. So do the structures,
-/// guards and jobs. Dropping the last of them [closes](Remote::close) a remote client, which waits
-/// for its writes and releases. A structure exists as soon as it is used, and each kind has its own
-/// names.
+/// guards and jobs. Dropping the last of them [stops](RaftNode::stop) the node, or
+/// [closes](Remote::close) the remote client. Both wait for the writes and releases.
+///
+/// A read sees the earlier writes of this client and its clones, even if nobody has waited for them. A
+/// structure exists as soon as it is used, and each kind has its own names.
 #[derive(Clone)]
 pub struct SharedClient(Claimer);
 
@@ -81,12 +83,17 @@ impl SharedClient {
         SharedClient(claimer)
     }
 
-    /// Waits until the commands that this client has sent have ended, including the releases of
-    /// dropped guards, jobs and waits. Call it before a member stops. Otherwise, its last writes are
-    /// lost, and its locks are free only after a delay. It does not report writes that have failed.
+    /// Waits until the earlier commands have ended, including the releases of dropped guards, jobs and
+    /// waits. Fails with [`Error::Unread`](super::Error::Unread) if a write of this client has failed or
+    /// was refused, and its result was dropped. Each such write is reported once.
     pub fn flush(&self) -> Operation<()> {
-        let connection = self.0.connection.clone();
-        Operation::start(async move { connection.flush().await })
+        let (ended, connection) = (self.0.connection.earlier_commands(), self.0.connection.clone());
+        Operation::lazy(async move { ended.await.and_then(|()| connection.take_failures()) })
+    }
+
+    /// Like `flush`, but leaves the failures to a later call.
+    pub(crate) fn earlier_commands(&self) -> Operation<()> {
+        Operation::lazy(self.0.connection.earlier_commands())
     }
 
     /// Returns a client whose requests and waits end after this time. By default, requests end after
@@ -133,7 +140,7 @@ impl SharedClient {
     pub fn list(&self) -> Operation<Vec<Structure>> {
         let connection = self.0.connection.clone();
         Operation::start(async move {
-            let mut all = Vec::<Structure>::new();
+            let (mut all, check_time) = (Vec::<Structure>::new(), connection.timer());
             loop {
                 let after = all.last().map(|last| (last.kind, last.name.as_str().into()));
                 let Listing { structures, has_more } =
@@ -142,6 +149,7 @@ impl SharedClient {
                 if !has_more {
                     return Ok(all);
                 }
+                check_time()?;
             }
         })
     }

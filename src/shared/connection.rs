@@ -1,15 +1,22 @@
 //! Sends the commands and queries of the shared structures, from a member or a remote client.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use serde_core::de::DeserializeOwned;
 
+use crate::api::client::ledger::{Tracking, WriteKind};
+use crate::runtime::client_side::ClientSide;
 use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, Status};
 
 use super::error::Error;
-use super::format::{Command, FORMAT_2_LEVEL, Message, Query, Reply, Text, refusal, v1, v2};
+use super::format::{
+    Command, FORMAT_2_LEVEL, Message, Query, Refusal, Reply, Text, refusal, v1, v2,
+};
 use super::operation::Operation;
 use super::state::Shared;
 use super::tenure::Limits;
@@ -100,22 +107,39 @@ impl Connection {
         Some(client.cluster())
     }
 
-    /// Returns a connection for a claim: it has no timeout of its own, and does not keep a remote
-    /// client running. So the last handle of the program closes the client, and waits for releases.
+    pub fn client_side(&self) -> &ClientSide {
+        match &self.endpoint {
+            Endpoint::Member(client) => client.node().client_side(),
+            Endpoint::Remote(client) => client.cluster().client_side(),
+        }
+    }
+
+    /// Returns a connection for a claim: it has no timeout of its own, and does not keep its node or its
+    /// remote client running. So the last handle of the program ends these, and waits for releases.
     pub fn for_keeper(&self) -> Connection {
         let endpoint = match &self.endpoint {
-            Endpoint::Remote(client) => Endpoint::Remote(Client::remote(&client.cluster().weak())),
-            member => member.clone(),
+            Endpoint::Member(client) => Endpoint::Member(client.through(client.node().weak())),
+            Endpoint::Remote(client) => Endpoint::Remote(client.through(client.cluster().weak())),
         };
         Connection { endpoint, timeout: None, ..self.clone() }
     }
 
-    /// Returns a connection whose requests overtake the other ones of a remote client.
-    pub fn urgent(mut self) -> Connection {
-        if let Endpoint::Remote(client) = &mut self.endpoint {
+    /// Returns a connection whose reads wait for no commands, and whose commands delay no reads.
+    pub fn detached(&self) -> Connection {
+        let endpoint = match &self.endpoint {
+            Endpoint::Member(client) => Endpoint::Member(client.detached()),
+            Endpoint::Remote(client) => Endpoint::Remote(client.detached()),
+        };
+        Connection { endpoint, ..self.clone() }
+    }
+
+    /// Returns a detached connection whose requests overtake the other ones of a remote client.
+    pub fn urgent(&self) -> Connection {
+        let mut connection = self.detached();
+        if let Endpoint::Remote(client) = &mut connection.endpoint {
             *client = client.urgent();
         }
-        self
+        connection
     }
 
     /// Returns a number that changes when a remote client follows a restore.
@@ -157,62 +181,94 @@ impl Connection {
         Connection { timeout, ..self.clone() }
     }
 
-    /// Sends a command once.
-    pub fn send(&self, command: impl Into<Command>) -> PendingReply<Reply> {
-        with_client!(self, client => client.command(command.into()))
+    /// Sends a command once. If it could not be created, the reply has already failed.
+    pub fn send(
+        &self,
+        tracking: Tracking,
+        command: Result<&Command, &Error>,
+    ) -> PendingReply<Reply> {
+        let command = command.map_err(Error::to_string);
+        with_client!(self, client => client.command_as(tracking, command))
     }
 
-    /// Commits a command. Returns `None` if it names a session that has ended.
+    /// Sends a command at once, and returns the wait for its reply. This is `None` if the command names
+    /// a session that has ended.
+    fn start_command<T: DeserializeOwned>(
+        &self,
+        tracking: Tracking,
+        command: Result<Command, Error>,
+    ) -> impl Future<Output = Result<Option<T>, Error>> + use<T> {
+        let command = command.and_then(|it| it.check_limits().map(|()| it).map_err(Error::Limit));
+        let (mut sent, connection) = (self.send(tracking, command.as_ref()), self.clone());
+        async move {
+            let mut first_refused_at = None;
+            loop {
+                let (reply, command) = (sent.await, command.as_ref().map_err(Error::clone)?);
+                let (reason, text) = match reply.map_err(|it| explain(it, command.is_format_2()))? {
+                    Ok(it) => return serde_json::from_value(it).map(Some).map_err(invalid_reply),
+                    Err(refusal) => refusal,
+                };
+                match reason.as_str() {
+                    refusal::OLD_SESSION => return Ok(None),
+                    refusal::NO_TICKS => {}
+                    _ => return Err(error_of((reason, text))),
+                }
+                if first_refused_at.get_or_insert_with(Instant::now).elapsed() > FIRST_TICK_TIME {
+                    return Err(Error::NoTicks);
+                }
+                connection.pause().await?;
+                sent = connection.send(tracking, Ok(command));
+            }
+        }
+    }
+
+    /// Commits a command of a claim. Returns `None` if it names a session that has ended.
     pub async fn try_command<T: DeserializeOwned>(
         &self,
         command: impl Into<Command>,
     ) -> Result<Option<T>, Error> {
-        let (command, mut first_refused_at) = (command.into(), None);
-        command.check_limits().map_err(Error::Limit)?;
-        loop {
-            let reply = self.send(command.clone()).await;
-            let (reason, text) = match reply.map_err(|it| explain(it, command.is_format_2()))? {
-                Ok(reply) => return serde_json::from_value(reply).map(Some).map_err(invalid_reply),
-                Err(refusal) => refusal,
-            };
-            match reason.as_str() {
-                refusal::OLD_SESSION => return Ok(None),
-                refusal::OLD_LEVEL => return Err(old_level()),
-                refusal::NO_TICKS => {}
-                _ => return Err(Error::Limit(text)),
-            }
-            if first_refused_at.get_or_insert_with(Instant::now).elapsed() > FIRST_TICK_TIME {
-                return Err(Error::NoTicks);
-            }
-            self.pause().await?;
-        }
+        self.start_command(Tracking::Claim, Ok(command.into())).await
     }
 
-    /// Commits a command that names no session.
+    /// Commits a command of a claim that names no session.
     pub async fn command<T: DeserializeOwned>(
         &self,
         command: impl Into<Command>,
     ) -> Result<T, Error> {
-        self.try_command(command).await?.ok_or_else(|| invalid_reply("it refuses a session"))
+        self.start_write(Tracking::Claim, Ok(command.into())).await
+    }
+
+    /// Like `start_command`, for a command that names no session.
+    pub fn start_write<T: DeserializeOwned>(
+        &self,
+        tracking: Tracking,
+        command: Result<Command, Error>,
+    ) -> impl Future<Output = Result<T, Error>> + use<T> {
+        let sent = self.start_command(tracking, command);
+        async move { sent.await?.ok_or_else(|| invalid_reply("it refuses a session")) }
     }
 
     /// Starts the command of a call, unless it could not be encoded, and converts its reply.
     pub fn write<R: DeserializeOwned + 'static, T: 'static>(
         &self,
+        kind: &'static WriteKind,
         command: Result<impl Into<Command>, Error>,
         finish: fn(R) -> T,
     ) -> Operation<T> {
-        let (connection, command) = (self.clone(), command.map(Into::<Command>::into));
-        let write = async move { connection.command(command?).await.map(finish) };
-        Operation::start_write(self.as_remote(), write)
+        let sent = self.start_write(Tracking::Write(kind), command.map(Into::into));
+        Operation::lazy(async move { sent.await.map(finish) })
     }
 
     /// Starts a transaction with one effect, and no condition.
-    pub fn commit_effect(&self, effect: Result<v2::Effect, Error>) -> Operation<()> {
+    pub fn commit_effect(
+        &self,
+        kind: &'static WriteKind,
+        effect: Result<v2::Effect, Error>,
+    ) -> Operation<()> {
         let (claims, versions) = Default::default();
         let action =
             effect.map(|it| v2::Action::Transaction { claims, versions, effects: vec![it] });
-        self.write(action, drop::<v2::Outcome>)
+        self.write(kind, action, drop::<v2::Outcome>)
     }
 
     /// Sends a linearizable query. Returns `None` if it has no answer yet.
@@ -239,16 +295,55 @@ impl Connection {
         }
     }
 
-    /// Waits until the earlier commands have ended.
-    pub async fn flush(&self) -> Result<(), Error> {
-        let query = Query::from(v1::Query::Pause {});
-        with_client!(self, client => client.after_commands().ask::<Vec<()>>(&query)).await?;
-        Ok(())
+    /// Returns a wait for the end of the commands that are pending now. Each of them has a timeout, so
+    /// the wait needs one only with `within`.
+    pub fn earlier_commands(&self) -> impl Future<Output = Result<(), Error>> + use<> {
+        let (mark, connection) = (self.client_side().ledger().mark(), self.clone());
+        async move {
+            let Some(mark) = mark else { return Ok(()) };
+            let mut timer = pin!(connection.timeout());
+            poll_fn(|context| match mark.poll(context) {
+                Poll::Ready(()) => Poll::Ready(Ok(())),
+                Poll::Pending => timer.as_mut().poll(context).map(Err),
+            })
+            .await
+        }
+    }
+
+    /// Ends after the time of `within`, unless the node or the remote client ends first.
+    async fn timeout(&self) -> Error {
+        if let Some(time) = self.timeout
+            && self.watch::<()>(&v1::Query::Pause {}.into(), time).await.is_ok()
+        {
+            let time_ms = millis(time);
+            let reason =
+                format!("timed out after {time_ms} ms: an earlier command is still pending");
+            return RequestError::Unavailable { reason }.into();
+        }
+        std::future::pending().await
+    }
+
+    /// Removes and returns the failures of this client's writes that nobody has read.
+    pub fn take_failures(&self) -> Result<(), Error> {
+        with_client!(self, client => client.caller().map_or(Ok(()), |it| it.take_failures()))
+            .map_err(Error::Unread)
     }
 
     /// Waits for a moment before the next attempt.
     pub async fn pause(&self) -> Result<(), Error> {
         self.watch::<()>(&v1::Query::Pause {}.into(), PAUSE).await.map(drop)
+    }
+
+    /// Returns a check that fails when the time of `within` has passed, for a call of several requests.
+    pub fn timer(&self) -> impl Fn() -> Result<(), Error> + use<> {
+        let ends_at = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        move || {
+            if ends_at.is_some_and(|at| at <= Instant::now()) {
+                Err(Error::TimedOut)
+            } else {
+                Ok(())
+            }
+        }
     }
 
     pub fn start_wait(&self) -> Result<Wait, Error> {
@@ -313,6 +408,15 @@ fn explain(error: RequestError, is_format_2: bool) -> Error {
             old_level()
         }
         error => error.into(),
+    }
+}
+
+/// Returns the error for a command that the state machine has refused.
+pub(super) fn error_of((reason, text): Refusal) -> Error {
+    match reason.as_str() {
+        refusal::OLD_LEVEL => old_level(),
+        refusal::NO_TICKS => Error::NoTicks,
+        _ => Error::Limit(text),
     }
 }
 

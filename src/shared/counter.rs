@@ -7,6 +7,7 @@ use super::connection::Connection;
 use super::format::v1::{Action, Query};
 use super::format::{Text, v2};
 use super::operation::Operation;
+use super::writes;
 
 /// A linearizable number, which starts at 0.
 #[derive(Clone)]
@@ -22,12 +23,17 @@ impl Counter {
 
     /// Adds an amount, and returns the sum. An overflow is an error, and changes nothing.
     pub fn add(&self, amount: i64) -> Operation<i64> {
-        self.connection.write(Ok(Action::Add { counter: self.name.clone(), amount }), identity)
+        self.connection.write(
+            &writes::ADD,
+            Ok(Action::Add { counter: self.name.clone(), amount }),
+            identity,
+        )
     }
 
     /// Sets the value. Needs feature level 3.
     pub fn set(&self, value: i64) -> Operation<()> {
-        self.connection.commit_effect(Ok(v2::Effect::Set { counter: self.name.clone(), value }))
+        self.connection
+            .commit_effect(&writes::SET, Ok(v2::Effect::Set { counter: self.name.clone(), value }))
     }
 
     /// Returns the value.

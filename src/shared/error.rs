@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::RequestError;
+use crate::{CloseError, RequestError};
 
 /// An error of a map, a counter, a queue, a lock or a transaction.
 #[derive(Clone, PartialEq, Eq)]
@@ -12,7 +12,8 @@ pub enum Error {
     /// [`Unknown`](RequestError::Unknown), a write may have taken effect.
     Request(RequestError),
     /// The time of [`SharedClient::within`](super::SharedClient::within) has passed. The cluster
-    /// works, and has confirmed that the awaited event has not happened.
+    /// works, and has confirmed that the awaited event has not happened, or has not sent all pages of a
+    /// large read yet.
     TimedOut,
     /// The client has lost the lock, the job or the held key: its node was marked down or stopped,
     /// the cluster has not confirmed it in time, or another client has ended it.
@@ -34,6 +35,9 @@ pub enum Error {
         /// Its current version, or `None` if it is missing.
         version: Option<u64>,
     },
+    /// [`flush`](super::SharedClient::flush) has found writes that have failed, and whose results were
+    /// dropped.
+    Unread(CloseError),
 }
 
 impl Error {
@@ -55,6 +59,7 @@ impl fmt::Display for Error {
                  cluster may have no majority",
             ),
             Error::Request(error) => error.fmt(f),
+            Error::Unread(error) => error.fmt(f),
             Error::TimedOut => f.write_str("the wait has timed out; the cluster works"),
             Error::Lost => f.write_str(
                 "the lock, the job or the held key is no longer held: this process has ended it, or \

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
 use crate::{RequestError, Status, monotonic_time};
 
-use super::claim::{self, Claim};
+use super::claim::{self, Claim, Release};
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{ClaimId, Command, v1, v2};
+use super::format::ClaimId;
 use super::operation::Operation;
 use super::tenure::{Step, Tenure};
 
@@ -28,30 +28,17 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// node refuses this size.
 const MAX_RENEWED: usize = 256;
 
-/// The way in which a claim ends.
-#[derive(Clone, Copy)]
-pub(super) enum Release {
-    Done,
-    NotDone,
-    /// The program has not received the claim, so a job counts no attempt.
-    Unused,
-}
-
-impl Release {
-    pub fn command(self, claim: &Claim) -> Command {
-        let id = claim.id;
-        match self {
-            Release::Unused if claim.is_format_2() => v2::Action::Withdraw { id }.into(),
-            _ => v1::Action::Release { id, is_done: matches!(self, Release::Done) }.into(),
-        }
-    }
-}
-
 pub(super) enum Duty {
     /// Keeps a claim until it is released.
     Keep(Arc<Claim>),
     /// The claim no longer exists.
     Forget(ClaimId),
+    /// Withdraws a waiting claim at this time, unless another poll has followed this one.
+    ExpectPoll {
+        claim: Weak<Claim>,
+        after: u64,
+        due_at: Duration,
+    },
     Release {
         claim: Arc<Claim>,
         release: Release,
@@ -127,6 +114,14 @@ impl Keeper {
                 self.claims.insert(claim.id, claim);
             }
             Duty::Forget(id) => _ = self.claims.remove(&id),
+            Duty::ExpectPoll { ref claim, after, due_at } => {
+                let claim = claim.upgrade().filter(|claim| claim.last_poll() == after)?;
+                if monotonic_time() < due_at {
+                    return Some(duty);
+                }
+                let is_withdrawn = claim.update(|tenure, _| tenure.withdraw());
+                return is_withdrawn.then(|| Duty::release(&claim, Release::Unused));
+            }
             Duty::Release { claim, release, mut sent } => match poll(&mut sent) {
                 Poll::Pending => return Some(Duty::Release { claim, release, sent }),
                 // A lease ends by itself, so it need not keep a dropped client running.
@@ -184,7 +179,7 @@ fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
     Operation::start(async move {
         let may_repeat =
             |error: &Error| error.is_outage() || exceeds_limit(error) && claims.len() > 1;
-        let result = claim::renew(connection, claims.clone()).await;
+        let result = claim::renew(&connection, claims.clone()).await;
         if result.as_ref().is_err_and(|error| !may_repeat(error)) {
             claims.iter().for_each(|claim| claim.update(Tenure::on_ended));
         }

@@ -7,15 +7,16 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::is_refused;
 use super::error::Error;
 use super::format::v2::Target;
 use super::format::{Text, v1, v2};
-use super::keeper::Release;
 use super::listing::Owner;
 use super::operation::Operation;
 use super::value::encode_value;
+use super::writes;
 
 /// A lock with a fencing token. It also serves as an election: its owner is the leader.
 ///
@@ -48,7 +49,7 @@ impl Lock {
     /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller
     /// has left the queue.
     pub fn acquire(&self) -> Operation<LockGuard> {
-        Operation::start(self.clone().claim(true))
+        Operation::lazy(self.clone().claim(true))
     }
 
     async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
@@ -60,7 +61,7 @@ impl Lock {
     /// it waits for the lock delay.
     pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
         let guard = self.clone().claim(false);
-        Operation::start(async move {
+        Operation::lazy(async move {
             match guard.await {
                 Err(Error::TimedOut) => Ok(None),
                 result => result.map(Some),
@@ -91,7 +92,11 @@ impl Lock {
     /// after an earlier break with the same token, or any [`LockDelay`](super::LockDelay).
     pub fn break_lock(&self, token: u64) -> Operation<bool> {
         let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
-        self.claimer.connection.write(Ok(v2::Action::Break { lock, token, has_delay }), identity)
+        self.claimer.connection.write(
+            &writes::BREAK_LOCK,
+            Ok(v2::Action::Break { lock, token, has_delay }),
+            identity,
+        )
     }
 }
 
@@ -128,7 +133,7 @@ impl LockGuard {
     /// Releases the lock, and waits until this is committed. Fails with [`Error::Lost`] if the lock
     /// was lost before.
     pub fn release(self) -> Operation<()> {
-        Operation::start(self.0.release(Release::NotDone))
+        self.0.release(Release::NotDone)
     }
 }
 

@@ -7,15 +7,18 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use crate::api::client::ledger::WriteKind;
+
 use super::changes::{Changes, Keys, Versioned, Watcher};
+use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::millis;
 use super::error::Error;
 use super::format::v2::Target;
 use super::format::{Text, v1, v2};
-use super::keeper::Release;
 use super::operation::Operation;
 use super::value::encode_value;
+use super::writes;
 
 /// A linearizable map from texts to values of the type `V`.
 ///
@@ -59,16 +62,19 @@ impl<V> Map<V> {
 
     /// Removes a key. Returns whether it existed.
     pub fn remove(&self, key: &str) -> Operation<bool> {
-        self.write(key, Ok(None), None, |version| version.is_some())
+        self.write(&writes::REMOVE, key, Ok(None), None, |version| version.is_some())
     }
 
     /// Removes a key if it has this version. Returns whether it had.
     pub fn compare_and_remove(&self, key: &str, version: u64) -> Operation<bool> {
-        self.write(key, Ok(None), Some(version), |version| version.is_some())
+        self.write(&writes::COMPARE_AND_REMOVE, key, Ok(None), Some(version), |version| {
+            version.is_some()
+        })
     }
 
     fn write<T: 'static>(
         &self,
+        kind: &'static WriteKind,
         key: &str,
         value: Result<Option<Text>, Error>,
         expected: Option<u64>,
@@ -78,7 +84,7 @@ impl<V> Map<V> {
             let ttl_ms = self.ttl_ms.filter(|_| value.is_some());
             v1::Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms }
         });
-        self.claimer.connection.write(write, finish)
+        self.claimer.connection.write(kind, write, finish)
     }
 }
 
@@ -96,7 +102,13 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
 
     /// Sets a key, and returns its version.
     pub fn put(&self, key: &str, value: &V) -> Operation<u64> {
-        self.write(key, encode_value(value).map(Some), None, Option::unwrap_or_default)
+        self.write(
+            &writes::PUT,
+            key,
+            encode_value(value).map(Some),
+            None,
+            Option::unwrap_or_default,
+        )
     }
 
     /// Sets a key if it has this version, or with `None` if it is missing. Returns the new version,
@@ -107,9 +119,8 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         version: Option<u64>,
         value: &V,
     ) -> Operation<Option<u64>> {
-        self.write(key, encode_value(value).map(Some), Some(version.unwrap_or(0)), |version| {
-            version
-        })
+        let (value, expected) = (encode_value(value).map(Some), Some(version.unwrap_or(0)));
+        self.write(&writes::COMPARE_AND_SET, key, value, expected, |version| version)
     }
 
     /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
@@ -120,7 +131,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
         let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
         let value = encode_value(value);
-        Operation::start(async move {
+        Operation::lazy(async move {
             Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value? }).await?.0))
         })
     }
@@ -198,7 +209,7 @@ impl HeldKey {
     /// Removes the key, and waits until this is committed. Fails with [`Error::Lost`] if the key was
     /// lost before.
     pub fn release(self) -> Operation<()> {
-        Operation::start(self.0.release(Release::NotDone))
+        self.0.release(Release::NotDone)
     }
 }
 

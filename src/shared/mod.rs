@@ -21,20 +21,21 @@
 //! # Ok::<(), kontiki::BoxError>(())
 //! ```
 
-// This folder uses only the public items of the crate.
-//
 // - `state` is the state machine, and `format` contains its commands and queries.
 // - `client` creates the handles in `map`, `counter`, `lock`, `queue` and `transaction`. They send
 //   their requests through a `connection`, and return an `operation`. `changes` reads and watches a
-//   map, `listing` describes the structures, and `value` converts the values of the program.
+//   map, `listing` describes the structures, and `value` converts the values of the program. `writes`
+//   recognizes the refusal in a reply that nobody reads.
 // - Locks, jobs and held keys all use a `claim`, which the `claimer` acquires. `tenure` makes its
-//   decisions without I/O. The thread in `keeper` confirms and releases claims.
+//   decisions without I/O. The thread in `keeper` confirms and releases claims, and withdraws a wait
+//   that has lost the program's `attention`.
 // - `tests` runs `state` and `tenure` with faults. It mirrors the steps of `claimer` and `keeper`.
 
 // It comes first, because the other modules use its macros.
 #[macro_use]
 mod format;
 
+mod attention;
 mod changes;
 mod claim;
 mod claimer;
@@ -54,6 +55,7 @@ mod tenure;
 mod tests;
 mod transaction;
 mod value;
+mod writes;
 
 pub use self::changes::{Changes, Versioned};
 pub use self::client::SharedClient;

@@ -4,48 +4,38 @@ use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use crate::Remote;
-
 use super::error::Error;
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The pending result of a call. You can block on it, or await it with any runtime.
 ///
-/// The call has already sent its first request, so a write continues if you drop this value, as long as
-/// its node or remote client runs. Before a member stops, call [`flush`](super::SharedClient::flush).
+/// A write is sent at once, and continues if you drop this value. Its failure is then
+/// [reported](crate::guide::requests#results-that-nobody-reads) by
+/// [`flush`](super::SharedClient::flush), or at the end of its node or remote client.
 ///
-/// A wait for a lock, a job, a held key or a change makes progress only while you wait for it, and ends
-/// if you drop it. Until then, it can own a lock or a job that it has not returned yet.
+/// A wait for a lock, a job or a held key starts when you wait for it, and ends if you drop it.
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.
     future: Option<BoxFuture<Result<T, Error>>>,
     /// The result of the first poll.
     early: Option<Box<Result<T, Error>>>,
-    /// The client that reports an error in `early` if nobody reads it.
-    reporter: Option<Remote>,
 }
 
 impl<T> Operation<T> {
+    /// Polls the future once, so that it sends its first request.
     pub(super) fn start(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
         let mut future = Box::pin(future);
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => {
-                Operation { future: None, early: Some(Box::new(result)), reporter: None }
-            }
-            Poll::Pending => Operation { future: Some(future), early: None, reporter: None },
+            Poll::Ready(result) => Operation { future: None, early: Some(Box::new(result)) },
+            Poll::Pending => Operation { future: Some(future), early: None },
         }
     }
 
-    /// Starts a write. If it fails at once and is dropped, the `close` of this client reports it.
-    pub(super) fn start_write(
-        client: Option<&Remote>,
-        future: impl Future<Output = Result<T, Error>> + Send + 'static,
-    ) -> Self {
-        let mut operation = Operation::start(future);
-        operation.reporter = client.filter(|_| operation.early.is_some()).map(Remote::weak);
-        operation
+    /// Leaves the first poll to the program. So the future reads no reply that the program may drop.
+    pub(super) fn lazy(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
+        Operation { future: Some(Box::pin(future)), early: None }
     }
 
     /// Blocks until the call ends. In a callback of a node, returns an error instead of blocking.
@@ -68,14 +58,6 @@ impl<T> Future for Operation<T> {
         }
         let future = self.future.as_mut().expect("the operation has already returned its result");
         future.as_mut().poll(context)
-    }
-}
-
-impl<T> Drop for Operation<T> {
-    fn drop(&mut self) {
-        if let (Some(client), Some(Err(error))) = (&self.reporter, self.early.as_deref()) {
-            client.report_failure(error);
-        }
     }
 }
 

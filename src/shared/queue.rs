@@ -9,14 +9,15 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::millis;
 use super::error::Error;
 use super::format::v2::{Effect, Target};
 use super::format::{Text, v1, v2};
-use super::keeper::Release;
 use super::operation::Operation;
 use super::value::{decode_value, encode_value};
+use super::writes;
 
 /// A queue of jobs. Each job goes to one worker at a time, until a worker reports that it is
 /// [`done`](Job::done).
@@ -76,7 +77,7 @@ impl<J> Queue<J> {
     pub fn set_aside(&self) -> Operation<Vec<SetAsideJob>> {
         let Queue { claimer, name, .. } = self.clone();
         Operation::start(async move {
-            let mut all = Vec::<SetAsideJob>::new();
+            let (mut all, check_time) = (Vec::<SetAsideJob>::new(), claimer.connection.timer());
             loop {
                 let after = all.last().map_or(0, |job| job.id);
                 let query = v2::Query::SetAside { queue: name.clone(), after };
@@ -84,6 +85,7 @@ impl<J> Queue<J> {
                 if page.is_empty() {
                     return Ok(all);
                 }
+                check_time()?;
                 all.extend(page.into_iter().map(|v2::Job { number, value, attempts }| {
                     SetAsideJob { id: number, attempts, json: value.to_string() }
                 }));
@@ -94,16 +96,14 @@ impl<J> Queue<J> {
     /// Appends a job that was set aside, and counts its attempts from 1 again. Returns `false` if no
     /// such job is set aside.
     pub fn retry(&self, id: u64) -> Operation<bool> {
-        self.claimer
-            .connection
-            .write(Ok(v2::Action::Retry { queue: self.name.clone(), number: id }), identity)
+        let retry = v2::Action::Retry { queue: self.name.clone(), number: id };
+        self.claimer.connection.write(&writes::RETRY, Ok(retry), identity)
     }
 
     /// Removes a job that was set aside. Returns `false` if no such job is set aside.
     pub fn discard(&self, id: u64) -> Operation<bool> {
-        self.claimer
-            .connection
-            .write(Ok(v2::Action::Discard { queue: self.name.clone(), number: id }), identity)
+        let discard = v2::Action::Discard { queue: self.name.clone(), number: id };
+        self.claimer.connection.write(&writes::DISCARD, Ok(discard), identity)
     }
 
     pub(super) fn push_effect(&self, delay: Duration, job: &J) -> Result<Effect, Error>
@@ -119,13 +119,13 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// Appends a job.
     pub fn push(&self, job: &J) -> Operation<()> {
         let push = encode_value(job).map(|job| v1::Action::Push { queue: self.name.clone(), job });
-        self.claimer.connection.write(push, drop::<u64>)
+        self.claimer.connection.write(&writes::PUSH, push, drop::<u64>)
     }
 
     /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
     /// the job. Needs feature level 3.
     pub fn push_after(&self, delay: Duration, job: &J) -> Operation<()> {
-        self.claimer.connection.commit_effect(self.push_effect(delay, job))
+        self.claimer.connection.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job))
     }
 
     /// Waits for the next job. Workers receive jobs in the order of their calls.
@@ -134,7 +134,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// job that is not done. So call it again.
     pub fn take(&self) -> Operation<Job<J>> {
         let Queue { claimer, name, max_attempts, .. } = self.clone();
-        Operation::start(async move {
+        Operation::lazy(async move {
             let target = Target::Job { queue: name.clone(), max_attempts };
             let (claim, state) = claimer.acquire(target).await?;
             let value =
@@ -180,7 +180,7 @@ impl<J> Job<J> {
     /// Removes the job from its queue. Fails with [`Error::Lost`] if the job was lost. It returns to
     /// the queue then. [`Transaction::done`](super::Transaction::done) also stores results at once.
     pub fn done(self) -> Operation<()> {
-        Operation::start(self.claim.release(Release::Done))
+        self.claim.release(Release::Done)
     }
 }
 

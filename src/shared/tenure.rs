@@ -154,6 +154,15 @@ impl Tenure {
         self.phase = if was_held { Phase::Releasing } else { Phase::Released };
     }
 
+    /// Ends a claim that the program has not received. Returns whether it needs a release.
+    pub fn withdraw(&mut self) -> bool {
+        let is_waiting = self.phase == Phase::Waiting;
+        if is_waiting {
+            self.phase = Phase::Released;
+        }
+        is_waiting
+    }
+
     pub fn needs_confirmation(&mut self, now: Duration) -> bool {
         self.is_older_than(self.limits.interval, now)
     }

@@ -119,7 +119,8 @@ fn fill(config: &Config, name: &str) {
     drop(queue.take().wait().unwrap());
     let key = shared.map(name).hold("key", &3).wait().unwrap();
     let guard = shared.lock(name).publishing(&4).acquire().wait().unwrap();
-    remote.close(TIMEOUT).unwrap();
+    // Without time for the releases, the claims stay.
+    remote.close(Duration::ZERO).unwrap();
     drop((key, guard));
 }
 

@@ -243,7 +243,8 @@ fn requests_do_not_wait_until_a_node_has_stopped() {
         .start();
     let node = cluster.node(0);
     ask(node, json!("first"));
-    let slow = node.client_request("slow").expect("the node runs");
+    // `stop` would first wait for a pending command.
+    let slow = node.client_request(Request::from("slow").within(ms(150))).expect("the node runs");
     thread::sleep(ms(100));
     thread::scope(|scope| {
         let clients = [0; 4].map(|_| {

@@ -106,6 +106,12 @@ pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
     until_some(what, || condition().then_some(()));
 }
 
+/// Polls a future once, and returns whether it is still pending.
+pub fn is_pending(future: &mut (impl Future + Unpin)) -> bool {
+    let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
+    std::pin::Pin::new(future).poll(context).is_pending()
+}
+
 /// Runs `body`. In the meantime, another thread calls `background` repeatedly.
 pub fn while_repeating<T>(mut background: impl FnMut() + Send, body: impl FnOnce() -> T) -> T {
     let over = AtomicBool::new(false);

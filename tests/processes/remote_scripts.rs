@@ -1,9 +1,9 @@
-//! Short programs with a remote client that end without waiting for their commands.
+//! Short programs that end without waiting for their commands.
 
 use std::env;
 
 use kontiki::shared::{Shared, SharedClient};
-use kontiki::{Config, Remote};
+use kontiki::{Config, RaftNode, Remote};
 use serde_json::json;
 
 use crate::common::program::single_test;
@@ -34,6 +34,30 @@ fn a_script_that_locks() {
     let _guard = shared.lease(10 * TIMEOUT).lock("lock").acquire().wait().unwrap();
 }
 
+/// Not a test. Nothing drops its client.
+#[test]
+fn a_script_that_exits() {
+    let Some(shared) = script_client() else { return };
+    (0..10).for_each(|job| drop(shared.queue::<u8>("jobs").push(&job)));
+    std::process::exit(0);
+}
+
+/// Not a test. It has no logger and no majority, and a thread keeps its node.
+#[test]
+fn a_member_without_a_logger() {
+    let Ok(other) = env::var(NODE) else { return };
+    let config = Config::new([("node0", other.parse().unwrap()), ("node1", address())]).unwrap();
+    let node = RaftNode::new(config.state_machine(|_| Shared::default()), "node1").unwrap();
+    node.start().unwrap();
+    (0..10).for_each(|job| drop(SharedClient::new(&node).queue::<u8>("jobs").push(&job)));
+    std::thread::spawn(move || {
+        let _node = node;
+        loop {
+            std::thread::park();
+        }
+    });
+}
+
 /// Runs a script to its end, and returns its log.
 fn run(script: &str, node: std::net::SocketAddr) -> String {
     let output = single_test(module_path!(), script).env(NODE, node.to_string()).output().unwrap();
@@ -55,8 +79,10 @@ fn run_at_a_distance(script: &str) -> Cluster {
 
 #[test]
 fn the_jobs_of_a_script_arrive_although_it_does_not_wait() {
-    let cluster = run_at_a_distance("a_script_that_pushes");
-    assert_eq!(SharedClient::new(cluster.node(0)).queue::<u8>("jobs").waiting().wait(), Ok(10));
+    for script in ["a_script_that_pushes", "a_script_that_exits"] {
+        let cluster = run_at_a_distance(script);
+        assert_eq!(SharedClient::new(cluster.node(0)).queue::<u8>("jobs").waiting().wait(), Ok(10));
+    }
 }
 
 #[test]
@@ -66,7 +92,13 @@ fn a_guard_that_is_dropped_at_the_end_of_a_script_is_released() {
 }
 
 #[test]
-fn a_script_warns_of_the_jobs_that_it_gives_up() {
+fn a_script_logs_the_jobs_that_it_gives_up() {
     let log = run("a_script_that_pushes", address());
-    assert!(log.contains("WARN") && log.contains("10 ") && log.contains("node0"), "{log}");
+    assert!(log.contains("ERROR") && log.contains("10 ") && log.contains("node0"), "{log}");
+}
+
+#[test]
+fn a_member_without_a_logger_prints_the_jobs_that_its_exit_gives_up() {
+    let errors = run("a_member_without_a_logger", address());
+    assert!(errors.starts_with("kontiki: node1: ") && errors.contains(" 10 "), "{errors}");
 }

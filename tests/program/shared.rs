@@ -154,7 +154,10 @@ fn a_taken_lock_and_an_outage_have_different_exit_codes() {
 #[test]
 fn an_outage_during_the_wait_for_a_lock_does_not_double_the_timeout() {
     let site = Site::new();
-    let _guard = SharedClient::new(&site.node).lock("job").acquire().wait().expect("a lock");
+    // The stop of the node would release a lock of its own.
+    let owner = kontiki::Remote::connect(kontiki::Client::<Shared>::new(&site.node).config());
+    let owner = SharedClient::remote(&owner.expect("a client")).lease(ms(600_000));
+    let _guard = owner.lock("job").acquire().wait().expect("a lock");
     let last_command = || site.node.check_committed_entry().entry.map(|entry| entry.index);
     let before = last_command();
     let started_at = Instant::now();

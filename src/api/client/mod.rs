@@ -1,10 +1,13 @@
 //! Requests of clients (`Request`), their answers (`Reply`), and the wait for an answer
-//! (`Pending`).
+//! (`Pending`). `ledger` keeps the failures that nobody reads, and `generations` detects the end of
+//! earlier commands.
 //!
 //! A request is encoded in the caller's thread. The value of a command is copied into the buffer
 //! that becomes the log entry (`command_buf`). If the encoding fails, the request stores the
 //! reason, and `client_request` returns it as `RequestError::Invalid`.
 
+pub(crate) mod generations;
+pub(crate) mod ledger;
 mod pending;
 mod reply;
 
@@ -507,8 +510,8 @@ impl Request {
     }
 
     /// Lets a query see all commands that were sent to the same node before it, even if nobody has
-    /// waited for their replies. The query starts when these commands have ended. Other requests
-    /// ignore this option.
+    /// waited for their replies. Without this option, a linearizable query follows only the commands of
+    /// its own client, and a local one follows none. Other requests ignore this option.
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
@@ -518,7 +521,7 @@ impl Request {
     /// for value in 1..=5 {
     ///     let _ = node.client_request(value)?;
     /// }
-    /// let newest = node.client_request(Request::query(&()).after_commands())?.wait()?;
+    /// let newest = node.client_request(Request::local(&()).after_commands())?.wait()?;
     /// assert_eq!(newest.value, 5);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

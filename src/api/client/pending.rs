@@ -13,6 +13,7 @@ use crate::api::callback_guard::{self, Process};
 use crate::api::error::RequestError;
 use crate::api::spin_wait::SpinWait;
 
+use super::ledger::Receipt;
 use super::reply::{RawReply, Reply, RequestResult};
 
 /// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
@@ -20,7 +21,8 @@ use super::reply::{RawReply, Reply, RequestResult};
 const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 
 /// A pending request. You can block on it, poll it or await it. If you drop it, a command
-/// continues, but a query that has not run yet is discarded.
+/// continues, and its failure is [reported](crate::guide::requests#results-that-nobody-reads). A query
+/// that has not run yet is discarded.
 ///
 /// `Pending` is a `Future` and works with every async runtime. It stores the answer, so all methods
 /// return the same result when they are called again. Every request ends after the config's
@@ -66,6 +68,8 @@ pub struct Pending {
     state: PendingState,
     /// The process that receives the answer.
     process: Process,
+    /// Reports the failure of a write. `None` once the answer was read.
+    receipt: Option<Receipt>,
 }
 
 enum PendingState {
@@ -77,7 +81,17 @@ impl Pending {
     /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
     /// sender is dropped, the result is `Unknown`.
     pub(crate) fn new(receiver: oneshot::Receiver<RequestResult>, process: Process) -> Pending {
-        Pending { state: PendingState::Waiting(receiver), process }
+        Pending { state: PendingState::Waiting(receiver), process, receipt: None }
+    }
+
+    /// Creates a request that has failed before it was sent.
+    pub(crate) fn failed(error: RequestError, receipt: Option<Receipt>) -> Pending {
+        Pending { state: PendingState::Answered(Err(error)), process: Process::current(), receipt }
+    }
+
+    pub(crate) fn with_receipt(mut self, receipt: Option<Receipt>) -> Pending {
+        self.receipt = receipt;
+        self
     }
 
     /// Blocks until the answer arrives. See [`Pending`] for an example.
@@ -97,10 +111,7 @@ impl Pending {
     /// Like `wait`, but does not decode the reply.
     pub(crate) fn wait_raw(mut self) -> RequestResult {
         self.block(None)?;
-        match self.state {
-            PendingState::Answered(answer) => answer,
-            PendingState::Waiting(_) => unreachable!("`block` returned without an answer"),
-        }
+        self.take_answer().expect("`block` returned without an answer")
     }
 
     /// Blocks until the answer arrives or the time limit has passed. Returns `None` if there is no
@@ -137,12 +148,18 @@ impl Pending {
         if !self.poll_answer(context) {
             self.check_process()?;
         }
-        match &mut self.state {
-            PendingState::Answered(answer) => {
-                Poll::Ready(std::mem::replace(answer, Err(RequestError::Unknown)))
-            }
-            PendingState::Waiting(_) => Poll::Pending,
-        }
+        self.take_answer().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    fn take_answer(&mut self) -> Option<RequestResult> {
+        self.read().map(|answer| std::mem::replace(answer, Err(RequestError::Unknown)))
+    }
+
+    /// Returns the answer, which the caller must pass on to the program.
+    fn read(&mut self) -> Option<&mut RequestResult> {
+        let PendingState::Answered(answer) = &mut self.state else { return None };
+        self.receipt = None;
+        Some(answer)
     }
 
     /// Returns an error in a forked process, which never receives an answer. Needs a system call,
@@ -151,11 +168,8 @@ impl Pending {
         if self.process.is_current() { Ok(()) } else { Err(RequestError::Forked) }
     }
 
-    fn answer(&self) -> Option<Result<Reply, RequestError>> {
-        match &self.state {
-            PendingState::Answered(answer) => Some(answer.clone().map(RawReply::decode)),
-            PendingState::Waiting(_) => None,
-        }
+    fn answer(&mut self) -> Option<Result<Reply, RequestError>> {
+        self.read().map(|answer| answer.clone().map(RawReply::decode))
     }
 
     /// Returns whether there is an answer. Does not replace the waker of a task that awaits it.
@@ -229,9 +243,30 @@ impl Future for Pending {
     }
 }
 
+impl Drop for Pending {
+    fn drop(&mut self) {
+        let Some(receipt) = self.receipt.take() else { return };
+        match &mut self.state {
+            // A method that receives an answer also reads it, so the request was never sent.
+            PendingState::Answered(answer) => receipt.report(answer, false),
+            PendingState::Waiting(receiver) => {
+                // After this, either the answer is here, or its sender gets it back.
+                receiver.close();
+                if let Ok(Some(answer)) = receiver.try_recv() {
+                    receipt.report(&answer, true);
+                }
+            }
+        }
+    }
+}
+
 impl fmt::Debug for Pending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pending").field("answer", &self.answer()).finish()
+        let answer = match &self.state {
+            PendingState::Answered(answer) => Some(answer.clone().map(RawReply::decode)),
+            PendingState::Waiting(_) => None,
+        };
+        f.debug_struct("Pending").field("answer", &answer).finish()
     }
 }
 

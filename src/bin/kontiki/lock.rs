@@ -135,9 +135,10 @@ fn poll<F: Future + Unpin>(operation: &mut F) -> Poll<F::Output> {
 /// the next owner need not wait for the end of the lease.
 fn abandon<T>(session: &Session, claim: T, limit: Duration) {
     drop(claim);
-    if session.remote.close(limit).is_err() {
+    if SharedClient::remote(&session.remote).within(limit).flush().wait().is_err() {
         output::warn(UNCONFIRMED_RELEASE);
     }
+    let _ = session.remote.close(Duration::ZERO);
 }
 
 /// Waits for the lock. From then on, signals no longer end this process.

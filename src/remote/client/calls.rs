@@ -198,10 +198,6 @@ impl<T> Waiting<T> {
         self.0.0.iter_mut().for_each(|lane| lane.retain_mut(|call| keep(call)));
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &OpenCall<T>> {
-        self.0.0.iter().flatten().map(Box::as_ref)
-    }
-
     pub(super) fn len(&self) -> usize {
         self.0.0.iter().map(VecDeque::len).sum()
     }

@@ -1,4 +1,4 @@
-//! The thread of a remote client. It runs the `RemoteClient`, and closes it.
+//! The thread of a remote client. It runs the `RemoteClient`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use log::Level;
 use mio::{Events, Poll, Waker};
 
 use crate::api::callback_guard;
-use crate::api::error::{CloseError, RequestError};
+use crate::api::error::RequestError;
 use crate::api::program_log::{self, Fields};
 use crate::api::spin_wait::SpinWait;
 use crate::remote::call::Call;
@@ -24,17 +24,17 @@ use crate::types::membership::address::NodeAddress;
 
 use super::network::MAX_SPIN_TIME;
 
+/// The name of a remote client in the log.
+pub(super) const NAME: &str = "remote client";
 /// Maximum number of system calls that receive datagrams in one iteration.
 const MAX_RECEIVES: usize = 256;
 /// Maximum number of inputs in one iteration.
 const MAX_INPUTS: usize = 8_192;
 /// The longest sleep, in microseconds. It limits the delay if the waker fails.
 const MAX_SLEEP_US: u64 = 1_000_000;
-/// Minimum time between two warnings about commands that nobody waits for, in microseconds.
-const WARNING_INTERVAL_US: u64 = 10_000_000;
 
 pub(super) enum ClientInput {
-    /// A call for this node or for the best one. Only the responder of a write has a label.
+    /// A call for this node or for the best one.
     Call {
         call: Call,
         node: Option<Box<Target>>,
@@ -42,13 +42,8 @@ pub(super) enum ClientInput {
         timeout_us: u64,
     },
     Resolved(NodeAddress, Result<Vec<SocketAddr>, String>),
-    /// See `Remote::report_failure`.
-    Failed(String),
-    /// End when no write is pending, but at the latest after this time.
-    Close {
-        limit_us: u64,
-        is_awaited: bool,
-    },
+    /// End all calls, and the thread.
+    Stop,
 }
 
 /// The queue of the client's thread, and the values that the thread publishes.
@@ -85,20 +80,11 @@ fn refuse(input: ClientInput) {
     }
 }
 
-struct Closing {
-    ends_at: Time,
-    /// Whether a caller gets the report. Otherwise it is logged.
-    is_awaited: bool,
-}
-
 pub(super) struct ClientThread {
     client: RemoteClient<Responder>,
     socket: DatagramSocket,
     inbox: Arc<Inbox>,
-    closing: Option<Closing>,
-    /// The failed writes that nobody has waited for, and those that have failed during the close.
-    given_up: CloseError,
-    warned_at: Option<Time>,
+    is_stopping: bool,
 }
 
 impl ClientThread {
@@ -107,15 +93,11 @@ impl ClientThread {
         socket: DatagramSocket,
         inbox: Arc<Inbox>,
     ) -> ClientThread {
-        let (closing, given_up, warned_at) = Default::default();
-        ClientThread { client, socket, inbox, closing, given_up, warned_at }
+        ClientThread { client, socket, inbox, is_stopping: false }
     }
 
-    pub(super) fn run(
-        mut self,
-        mut poll: Poll,
-        inputs: &Receiver<ClientInput>,
-    ) -> Result<(), CloseError> {
+    /// Runs until `Stop`. Returns the reason why calls would get no answer at that time.
+    pub(super) fn run(mut self, mut poll: Poll, inputs: &Receiver<ClientInput>) -> String {
         // This thread calls the wakers of the user.
         let _guard = callback_guard::enter();
         let (started_at, mut events) = (Moment::now(), Events::with_capacity(4));
@@ -133,13 +115,10 @@ impl ClientThread {
                 self.resolve(name, now);
                 deadline = now;
             }
-            self.deliver(now);
-            if let Some(Closing { ends_at, is_awaited }) = self.closing {
-                if now >= ends_at || !self.client.has_pending_writes() {
-                    inputs.try_iter().for_each(|input| self.on_input(input, now));
-                    return self.stop(is_awaited, now);
-                }
-                deadline = deadline.min(ends_at);
+            self.deliver();
+            if self.is_stopping {
+                inputs.try_iter().for_each(|input| self.on_input(input, now));
+                return self.stop(now);
             }
             if !has_more {
                 self.wait((&mut poll, &mut events), inputs, started_at, deadline);
@@ -181,15 +160,7 @@ impl ClientThread {
                 result.iter_mut().for_each(|all| all.retain(|address| families.include(*address)));
                 self.client.on_resolved(&name, result, now);
             }
-            ClientInput::Failed(reason) => {
-                self.given_up.failed += 1;
-                self.on_given_up(reason, now);
-            }
-            ClientInput::Close { limit_us, is_awaited } => {
-                let ends_at = now.plus(limit_us);
-                let closing = self.closing.get_or_insert(Closing { ends_at, is_awaited });
-                closing.ends_at = closing.ends_at.min(ends_at);
-            }
+            ClientInput::Stop => self.is_stopping = true,
         }
     }
 
@@ -210,58 +181,24 @@ impl ClientThread {
 
     /// Publishes the state, and then passes on the results, so that a caller sees the state that
     /// belongs to its result. The oldest result comes last, because its caller wakes up then.
-    fn deliver(&mut self, now: Time) {
+    fn deliver(&mut self) {
         self.inbox.feature_level.store(self.client.feature_level(), Ordering::Relaxed);
         self.inbox.cluster_changes.store(self.client.cluster_changes(), Ordering::SeqCst);
         self.client.output.warnings.drain(..).for_each(|text| warn(&text));
         while let Some((responder, result)) = self.client.output.results.pop() {
-            let is_write = responder.label.is_some();
-            let error = result.as_ref().err().filter(|_| is_write).cloned();
-            let is_received = responder.answer(result).is_ok();
-            match error {
-                None | Some(RequestError::NoReply { .. }) => {}
-                Some(_) if is_received && self.closing.is_none() => {}
-                Some(error) => self.on_failed(&error, now),
-            }
+            let _ = responder.answer(result);
         }
     }
 
-    fn on_failed(&mut self, error: &RequestError, now: Time) {
-        match error {
-            RequestError::Unknown => self.given_up.unknown += 1,
-            _ => self.given_up.failed += 1,
-        }
-        let reason = match error {
-            RequestError::Unknown | RequestError::Stopped => self.client.problem(now),
-            RequestError::Unavailable { reason } => reason.clone(),
-            error => error.to_string(),
-        };
-        self.on_given_up(reason, now);
-    }
-
-    fn on_given_up(&mut self, reason: String, now: Time) {
-        let is_due = self.warned_at.is_none_or(|at| now.since(at) >= WARNING_INTERVAL_US);
-        if is_due && self.closing.is_none() {
-            self.warned_at = Some(now);
-            warn(&format!("a command that nobody waits for has failed: {reason}"));
-        }
-        self.given_up.reason = reason;
-    }
-
-    fn stop(mut self, is_awaited: bool, now: Time) -> Result<(), CloseError> {
+    fn stop(mut self, now: Time) -> String {
+        let problem = self.client.problem(now);
         self.client.end_calls();
-        self.deliver(now);
+        self.deliver();
         self.client.disconnect(&mut self.socket, now);
-        if self.given_up == CloseError::default() {
-            return Ok(());
-        }
-        if !is_awaited {
-            warn(&self.given_up.to_string());
-        }
-        Err(self.given_up)
+        problem
     }
 }
 
-pub(super) fn warn(text: &str) {
-    program_log::write(Level::Warn, "remote client", format_args!("{text}"), Fields::default());
+fn warn(text: &str) {
+    program_log::write(Level::Warn, NAME, format_args!("{text}"), Fields::default());
 }

@@ -12,24 +12,24 @@ use parking_lot::Mutex;
 
 use crate::api::callback_guard::{self, Process};
 use crate::api::client::Pending;
+use crate::api::client::ledger::NewCommand;
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
-use crate::api::recorder::RequestLabel;
 use crate::remote::call::{Call, Lane};
 use crate::remote::client::{ClientConfig, RemoteClient, Target};
+use crate::runtime::client_side::{ClientSide, deadline_after};
+use crate::runtime::exit::END_LIMIT;
 use crate::runtime::mailbox::{RequestLimiter, Responder};
 use crate::runtime::os_random::random_seed;
 use crate::runtime::resources::{SOCKET, bind_all};
 use crate::runtime::{WAKER, udp};
 
-use super::client_thread::{ClientInput, ClientThread, Inbox, warn};
+use super::client_thread::{ClientInput, ClientThread, Inbox, NAME};
 use super::network::link_settings;
-
-/// Time for which a dropped client waits for its commands. It covers one change of the leader.
-const DROP_LIMIT: Duration = Duration::from_secs(3);
 
 pub(super) struct Handle {
     pub(super) config: Config,
+    pub(super) client_side: ClientSide,
     inbox: Arc<Inbox>,
     /// Watches and urgent requests have limits of their own, so that neither kind can be the reason
     /// why another one gets `Busy`.
@@ -38,9 +38,7 @@ pub(super) struct Handle {
     urgent_limiter: Arc<RequestLimiter>,
     process: Process,
     is_closed: AtomicBool,
-    /// Whether a command after the close was logged.
-    has_warned: AtomicBool,
-    thread: Mutex<Option<JoinHandle<Result<(), CloseError>>>>,
+    thread: Mutex<Option<JoinHandle<String>>>,
 }
 
 /// Closes the client when it is dropped.
@@ -73,6 +71,7 @@ impl Handle {
         let builder = thread::Builder::new().name("kontiki-remote".to_string());
         let thread = builder.spawn(move || client.run(poll, &inputs)).map_err(io)?;
         Ok(Handle {
+            client_side: ClientSide::new(NAME, &config),
             config,
             inbox,
             limiter: Arc::default(),
@@ -80,7 +79,6 @@ impl Handle {
             urgent_limiter: Arc::default(),
             process: Process::current(),
             is_closed: AtomicBool::new(false),
-            has_warned: AtomicBool::new(false),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -100,26 +98,25 @@ impl Handle {
         node: Option<Target>,
         bytes: usize,
         timeout_us: u64,
+        command: Option<NewCommand>,
     ) -> Result<Pending, RequestError> {
         if self.inbox.is_asleep.load(Ordering::SeqCst) && !self.process.is_current() {
             return Err(RequestError::Forked);
         }
         let lane = call.lane();
         // Leases must last while `close` waits for their releases.
-        if self.is_closed.load(Ordering::SeqCst) && lane != Lane::Urgent {
+        let is_for_claim = lane == Lane::Urgent || command.is_some();
+        if self.is_closed.load(Ordering::SeqCst) && !is_for_claim {
             return Err(RequestError::Stopped);
         }
-        let (limiter, label) = match lane {
-            Lane::Watch => (&self.watch_limiter, None),
-            // A renewal that has failed is no loss of data.
-            Lane::Urgent | Lane::Report => (&self.urgent_limiter, None),
-            Lane::Command => (&self.limiter, Some(RequestLabel::Command)),
-            Lane::Change => (&self.limiter, Some(RequestLabel::Change)),
-            Lane::Query | Lane::Local => (&self.limiter, None),
+        let limiter = match lane {
+            Lane::Watch => &self.watch_limiter,
+            Lane::Urgent | Lane::Report => &self.urgent_limiter,
+            Lane::Command | Lane::Change | Lane::Query | Lane::Local => &self.limiter,
         };
         let (sender, receiver) = oneshot::channel();
         let mut responder = Responder::acquire(limiter, bytes, sender)?;
-        responder.label = label;
+        responder.command = command.map(NewCommand::open);
         self.inbox.send(ClientInput::Call {
             call,
             node: node.map(Box::new),
@@ -129,37 +126,36 @@ impl Handle {
         Ok(Pending::new(receiver, self.process))
     }
 
-    pub(super) fn report_failure(&self, reason: String) {
-        if !self.process.is_current() {
-            return;
-        }
-        if !self.is_closed.load(Ordering::SeqCst) {
-            self.inbox.send(ClientInput::Failed(reason));
-        } else if !self.has_warned.swap(true, Ordering::SeqCst) {
-            warn("a command that nobody waits for has failed, because the client is closed");
-        }
-    }
-
-    /// Unless the caller `wants_report`, the thread logs the commands that it gives up.
-    pub(super) fn close(&self, limit: Duration, wants_report: bool) -> Result<(), CloseError> {
-        self.is_closed.store(true, Ordering::SeqCst);
+    /// Ends the client, and returns its failures. In a callback, another thread does this, and logs them.
+    pub(super) fn close(self: &Arc<Self>, limit: Duration) -> Result<(), CloseError> {
         if !self.process.is_current() {
             // The thread and its commands belong to the parent.
+            self.is_closed.store(true, Ordering::SeqCst);
             return Ok(());
         }
-        // A waker may drop the last clone in the thread itself.
-        let may_block = !callback_guard::inside_node();
-        let limit_us = limit.as_micros().try_into().unwrap_or(u64::MAX);
-        self.inbox.send(ClientInput::Close { limit_us, is_awaited: wants_report && may_block });
+        let (deadline, ledger) = (deadline_after(limit), self.client_side.ledger());
+        ledger.begin_end();
+        self.is_closed.store(true, Ordering::SeqCst);
         let error =
             |reason: &str| Err(CloseError { reason: reason.into(), ..CloseError::default() });
-        if !may_block {
+        // A waker may drop the last clone in the thread itself.
+        if callback_guard::inside_node() {
+            let handle = Arc::clone(self);
+            let close = move || handle.client_side.ledger().log(handle.close(limit));
+            if thread::Builder::new().name("kontiki-close".to_string()).spawn(close).is_err() {
+                self.inbox.send(ClientInput::Stop);
+            }
             return error("a callback cannot wait for them");
         }
+        let has_ended = self.client_side.end(deadline);
+        self.inbox.send(ClientInput::Stop);
         let mut thread = self.thread.lock();
-        thread
-            .take()
-            .map_or(Ok(()), |it| it.join().unwrap_or_else(|_| error("its thread panicked")))
+        match thread.take().map(JoinHandle::join) {
+            None => Ok(()),
+            Some(Ok(_)) if has_ended => ledger.take_failures(),
+            Some(Ok(problem)) => ledger.take_failures().map_err(|it| it.explained(&problem)),
+            Some(Err(_)) => error("its thread panicked"),
+        }
     }
 }
 
@@ -174,8 +170,12 @@ impl Drop for Handle {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        if !self.0.is_closed.load(Ordering::SeqCst) {
-            let _ = self.0.close(DROP_LIMIT, false);
+        let Owner(handle) = self;
+        if !handle.is_closed.load(Ordering::SeqCst) {
+            let result = handle.close(END_LIMIT);
+            if !callback_guard::inside_node() {
+                handle.client_side.ledger().log(result);
+            }
         }
     }
 }

@@ -19,6 +19,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::client::ledger::{NewCommand, Tracking, WriteKind};
 use crate::api::client::{Pending, Reply, Request, RequestKind, StateQuery};
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
@@ -32,6 +33,7 @@ use crate::types::membership::address::NodeAddress;
 
 use self::backup::Download;
 use self::handle::{Handle, Owner};
+use super::client_side::{self, ClientSide, Origin};
 use super::export::Export;
 
 /// Time that a node may take for the snapshot of a backup, or for a part of it, in microseconds.
@@ -43,7 +45,7 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 /// config file. See the [guide](crate::guide::remote_clients).
 ///
 /// It is a cheap handle to a thread and a socket. Dropping the last clone [closes](Remote::close) the
-/// client: it blocks for up to 3 s while commands are pending, and logs a warning if it gives any up.
+/// client: it blocks for up to 3 s while commands are pending, and logs an error if it gives any up.
 ///
 /// ```
 /// use kontiki::{Config, RaftNode, Remote, Request};
@@ -91,31 +93,32 @@ impl Remote {
     }
 
     /// Ends the client and all its clones. It refuses new requests with
-    /// [`Stopped`](RequestError::Stopped), and blocks until the pending commands have ended, but at
-    /// most for `limit`. These include the releases of dropped guards and jobs. Later calls return
-    /// `Ok`, and can shorten the wait of the first one.
+    /// [`Stopped`](RequestError::Stopped), and releases its locks, jobs and held keys. It then blocks
+    /// until the pending commands have ended, but at most for `limit`. Later calls return `Ok`, and can
+    /// shorten the wait of the first one.
     ///
     /// [Urgent](Request::urgent) requests are still accepted during the wait, so that leases last.
     /// They are neither awaited nor reported.
     ///
     /// # Errors
     ///
-    /// The error counts the commands that have failed during the call, and the earlier failures whose
-    /// replies were dropped. In a callback of a node, the call cannot block. It returns an error
-    /// without counts, and the client logs them later.
+    /// The error counts the commands that have failed during the call, and the earlier
+    /// [failures that nobody has read](crate::guide::requests#results-that-nobody-reads). In a callback
+    /// of a node, the call cannot block. It returns an error without counts, and the client logs them
+    /// later.
     pub fn close(&self, limit: Duration) -> Result<(), CloseError> {
-        self.handle.close(limit, true)
+        self.handle.close(limit)
     }
 
     /// Lets [`close`](Remote::close) report a write that has failed before it was sent. Call it if a
     /// library on top of this client holds such an error, and its caller has dropped the result.
     pub fn report_failure(&self, reason: impl fmt::Display) {
-        self.handle.report_failure(reason.to_string());
+        let origin = self.client_side().origin(&WriteKind::REQUEST);
+        drop(client_side::failed(RequestError::Invalid { reason: reason.to_string() }, origin));
     }
 
-    /// Returns a handle that does not keep the client running. Give it to a background thread, so that
-    /// the end of `main` still closes the client. Afterwards its requests fail with
-    /// [`Stopped`](RequestError::Stopped).
+    /// Returns a handle that does not keep the client running, for example for a background thread.
+    /// After the end of the client, its requests fail with [`Stopped`](RequestError::Stopped).
     pub fn weak(&self) -> Remote {
         Remote { handle: Arc::clone(&self.handle), _owner: None }
     }
@@ -145,13 +148,31 @@ impl Remote {
     ///
     /// After an error of this function, nothing was sent.
     pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
-        self.request_at(request.into(), None)
+        self.send_from(request.into(), self.client_side().origin(&WriteKind::REQUEST))
+    }
+
+    pub(crate) fn send_from(
+        &self,
+        request: Request,
+        origin: Origin<'_>,
+    ) -> Result<Pending, RequestError> {
+        let is_urgent = request.is_urgent && matches!(request.kind, RequestKind::Command { .. });
+        let origin =
+            origin.map(|(caller, it)| (caller, if is_urgent { Tracking::Urgent } else { it }));
+        client_side::send(request, origin, |request, command| {
+            self.request_at(request, None, command)
+        })
+    }
+
+    pub(crate) fn client_side(&self) -> &ClientSide {
+        &self.handle.client_side
     }
 
     fn request_at(
         &self,
         mut request: Request,
         node: Option<Target>,
+        command: Option<NewCommand>,
     ) -> Result<Pending, RequestError> {
         let settings = self.handle.config.settings();
         let bytes = request.checked_size(settings.max_value_bytes)?;
@@ -167,7 +188,7 @@ impl Remote {
             *is_local &= !request.is_after_commands;
         }
         let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
-        self.handle.call(Call::Request(request), node, bytes, timeout_us)
+        self.handle.call(Call::Request(request), node, bytes, timeout_us, command)
     }
 
     /// Sends a short call to each of these nodes, and waits for the results.
@@ -178,7 +199,7 @@ impl Remote {
     ) -> Vec<(String, Result<Reply, RequestError>)> {
         let timeout_us = self.handle.config.settings().request_timeout_us;
         let send = |node: Target| {
-            (node.0.clone(), self.handle.call(call.clone(), Some(node), 0, timeout_us))
+            (node.0.clone(), self.handle.call(call.clone(), Some(node), 0, timeout_us, None))
         };
         let sent = Vec::from_iter(nodes.into_iter().map(send));
         sent.into_iter().map(|(name, pending)| (name, pending.and_then(Pending::wait))).collect()
@@ -260,7 +281,7 @@ impl Remote {
         };
         let mut download = Download::start(to.as_ref())?;
         let leader = self.find_leader().map_err(failed)?;
-        let call = |call| self.handle.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US);
+        let call = |call| self.handle.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US, None);
         let reply = call(Call::Backup).and_then(Pending::wait).map_err(failed)?;
         let id = take_snapshot_meta(&mut Reader::over(reply.bytes()));
         let id = id.map_err(|_| failed(invalid_reply()))?;
@@ -278,7 +299,7 @@ impl Remote {
     /// Waits until this node, or the best one, has applied everything that was committed before.
     fn read_at(&self, node: Option<Target>, limit: Duration) -> Result<(), RequestError> {
         // A lookup is the only linearizable read that calls no state machine.
-        match self.request_at(Request::lookup("~").within(limit), node)?.wait() {
+        match self.request_at(Request::lookup("~").within(limit), node, None)?.wait() {
             Ok(_) | Err(RequestError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -289,8 +310,10 @@ impl Remote {
         let timeout_us = self.handle.config.settings().request_timeout_us;
         let read = |node| self.read_at(node, Duration::from_micros(timeout_us));
         read(None)?;
-        let status =
-            decode_status(&self.handle.call(Call::Status, None, 0, timeout_us)?.wait()?, None)?;
+        let status = decode_status(
+            &self.handle.call(Call::Status, None, 0, timeout_us, None)?.wait()?,
+            None,
+        )?;
         let leader = status.members.into_iter().find(|it| Some(&it.name) == status.leader.as_ref());
         let reason = "the leader has just changed".to_string();
         let leader = leader.map(|it| (it.name, it.address));

@@ -193,7 +193,7 @@ impl Host for NodeHost {
                 self.mailbox.enqueue(NodeInput::Backup(sender));
                 Started::Snapshot(receiver)
             }
-            Call::Request(request) => match self.node().request(request) {
+            Call::Request(request) => match self.node().request(request, None) {
                 Err(error) => return Some(Err(error)),
                 Ok(pending) if ticket.is_command() => {
                     self.commands.push_back((ticket, pending));

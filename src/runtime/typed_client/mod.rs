@@ -7,12 +7,14 @@ use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use crate::api::client::ledger::{Caller, Tracking, WriteKind};
 use crate::api::client::{Pending, RawReply, Request};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
@@ -20,6 +22,7 @@ use crate::api::recorder::RequestLabel;
 use crate::api::replicated::{Codec, Replicated};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
+use crate::runtime::client_side::{self, Origin};
 use crate::runtime::node::RaftNode;
 use crate::runtime::remote::Remote;
 use crate::types::encoding::output::Output;
@@ -31,6 +34,9 @@ use self::reader::{TypedReader, Waiter};
 /// A client is a cheap handle to a node. It keeps the node running like a clone of the
 /// [`RaftNode`]. Commands need a [`Replicated`] state machine. Queries work with every
 /// [`StateMachine`].
+///
+/// A client and its clones read their own writes: [`query`](Client::query) and [`ask`](Client::ask) see
+/// their earlier commands, even if nobody has waited for the replies.
 ///
 /// ```
 /// # use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
@@ -77,6 +83,8 @@ use self::reader::{TypedReader, Waiter};
 /// ```
 pub struct Client<M, E = RaftNode> {
     node: E,
+    /// `None` if its requests belong to the library.
+    caller: Option<Arc<Caller>>,
     /// An error if the state machine of the node is not an `M`.
     type_check: Result<(), RequestError>,
     timeout: Option<Duration>,
@@ -91,6 +99,7 @@ impl<M: StateMachine> Client<M> {
     pub fn new(node: &RaftNode) -> Client<M> {
         Client {
             node: node.clone(),
+            caller: Some(Caller::new(node.client_side().ledger())),
             type_check: node.check_state_machine::<M>(),
             timeout: None,
             is_after_commands: false,
@@ -104,6 +113,7 @@ impl<M: StateMachine> Client<M> {
     pub fn remote(cluster: &Remote) -> Client<M, Remote> {
         Client {
             node: cluster.clone(),
+            caller: Some(Caller::new(cluster.client_side().ledger())),
             type_check: Ok(()),
             timeout: None,
             is_after_commands: false,
@@ -257,8 +267,8 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
         Client { timeout: Some(timeout), ..self.clone() }
     }
 
-    /// Returns a client whose queries see all commands that were sent to its node before, even if
-    /// nobody has waited for their replies. See [`Request::after_commands`].
+    /// Returns a client whose queries also see the pending commands of the other clients of its node.
+    /// See [`Request::after_commands`].
     pub fn after_commands(&self) -> Client<M, E> {
         Client { is_after_commands: true, ..self.clone() }
     }
@@ -269,8 +279,35 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
         Client { is_urgent: true, ..self.clone() }
     }
 
+    /// Returns a client for requests of the library. They neither follow commands, nor count as such.
+    pub(crate) fn detached(&self) -> Client<M, E> {
+        Client { caller: None, ..self.clone() }
+    }
+
+    /// Returns this client with another handle of the same node or remote client.
+    pub(crate) fn through(&self, node: E) -> Client<M, E> {
+        Client { node, ..self.clone() }
+    }
+
+    pub(crate) fn caller(&self) -> Option<&Arc<Caller>> {
+        self.caller.as_ref()
+    }
+
+    fn origin(&self, tracking: Tracking) -> Origin<'_> {
+        self.caller.as_ref().map(|caller| (caller, tracking))
+    }
+
     fn send<T>(
         &self,
+        request: Request,
+        finish: impl FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync + 'static,
+    ) -> PendingReply<T> {
+        self.send_as(Tracking::Write(&WriteKind::COMMAND), request, finish)
+    }
+
+    fn send_as<T>(
+        &self,
+        tracking: Tracking,
         mut request: Request,
         finish: impl FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync + 'static,
     ) -> PendingReply<T> {
@@ -278,13 +315,12 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
             request = request.within(timeout);
         }
         (request.is_after_commands, request.is_urgent) = (self.is_after_commands, self.is_urgent);
-        let is_reported = request.label() == Some(RequestLabel::Command) && !self.is_urgent;
-        let pending = self.type_check.clone().and_then(|()| self.node.send(request));
-        let error = pending.as_ref().err().filter(|_| is_reported);
-        let unread = error.zip(self.node.as_remote(Internal(())));
-        let unread =
-            unread.map(|(error, remote)| Box::new(Unread(remote.weak(), Some(error.clone()))));
-        PendingReply { pending, finish: Some(Box::new(finish)), unread }
+        let (origin, is_command) =
+            (self.origin(tracking), request.label() == Some(RequestLabel::Command));
+        let sent = self.type_check.clone().and_then(|()| self.node.send_from(request, origin));
+        let pending =
+            sent.unwrap_or_else(|it| client_side::failed(it, origin.filter(|_| is_command)));
+        PendingReply { pending, finish: Some(Box::new(finish)) }
     }
 }
 
@@ -294,8 +330,8 @@ pub trait Endpoint: Clone {
     fn send(&self, request: Request) -> Result<Pending, RequestError>;
 
     #[doc(hidden)]
-    fn as_remote(&self, _: Internal) -> Option<&Remote> {
-        None
+    fn send_from(&self, request: Request, _: Origin<'_>) -> Result<Pending, RequestError> {
+        self.send(request)
     }
 }
 
@@ -303,15 +339,19 @@ impl Endpoint for RaftNode {
     fn send(&self, request: Request) -> Result<Pending, RequestError> {
         self.client_request(request)
     }
+
+    fn send_from(&self, request: Request, origin: Origin<'_>) -> Result<Pending, RequestError> {
+        RaftNode::send_from(self, request, origin)
+    }
 }
 
 impl Endpoint for Remote {
-    fn as_remote(&self, _: Internal) -> Option<&Remote> {
-        Some(self)
-    }
-
     fn send(&self, request: Request) -> Result<Pending, RequestError> {
         self.client_request(request)
+    }
+
+    fn send_from(&self, request: Request, origin: Origin<'_>) -> Result<Pending, RequestError> {
+        Remote::send_from(self, request, origin)
     }
 }
 
@@ -319,6 +359,16 @@ impl<M: Replicated, E: Endpoint> Client<M, E> {
     /// Commits a command and returns the reply of the state machine.
     pub fn command(&self, command: M::Command) -> PendingReply<M::Reply> {
         self.send(command.to_request(Internal(())), decode::<M::Reply>)
+    }
+
+    /// Like `command`, for a call of the shared structures. A command that could not be created fails.
+    pub(crate) fn command_as(
+        &self,
+        tracking: Tracking,
+        command: Result<&M::Command, String>,
+    ) -> PendingReply<M::Reply> {
+        let request = command.map_or_else(Request::invalid, |it| it.to_request(Internal(())));
+        self.send_as(tracking, request, decode::<M::Reply>)
     }
 
     /// Commits a command once, even if it is sent several times with this id, or at several nodes.
@@ -357,7 +407,8 @@ fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
 
 impl<M, E: Clone> Clone for Client<M, E> {
     fn clone(&self) -> Client<M, E> {
-        Client { node: self.node.clone(), type_check: self.type_check.clone(), ..*self }
+        let (node, caller) = (self.node.clone(), self.caller.clone());
+        Client { node, caller, type_check: self.type_check.clone(), ..*self }
     }
 }
 
@@ -370,22 +421,13 @@ impl<M, E> fmt::Debug for Client<M, E> {
 type Finish<T> = Box<dyn FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync>;
 
 /// The pending answer to a request of a [`Client`]. You can block on it or await it. If you drop it,
-/// a command continues, but a query that has not run yet is discarded.
+/// a command continues, and its failure is [reported](crate::guide::requests#results-that-nobody-reads).
+/// A query that has not run yet is discarded.
 #[must_use = "the request may have failed"]
 pub struct PendingReply<T> {
-    pending: Result<Pending, RequestError>,
+    pending: Pending,
     /// Converts the reply. `None` after the answer was returned.
     finish: Option<Finish<T>>,
-    unread: Option<Box<Unread>>,
-}
-
-/// The error of a command that a remote client has not sent. Its drop reports it, unless it was read.
-struct Unread(Remote, Option<RequestError>);
-
-impl Drop for Unread {
-    fn drop(&mut self) {
-        self.1.iter().for_each(|error| self.0.report_failure(error));
-    }
 }
 
 impl<T> PendingReply<T> {
@@ -401,10 +443,9 @@ impl<T> PendingReply<T> {
     /// # Panics
     ///
     /// Panics if this value was polled as a future, and has already returned its answer.
-    pub fn wait(mut self) -> Result<T, RequestError> {
-        self.unread.iter_mut().for_each(|unread| unread.1 = None);
+    pub fn wait(self) -> Result<T, RequestError> {
         let finish = self.finish.expect(ANSWERED);
-        finish(self.pending?.wait_raw()?)
+        finish(self.pending.wait_raw()?)
     }
 }
 
@@ -415,14 +456,7 @@ impl<T> Future for PendingReply<T> {
     type Output = Result<T, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.unread.iter_mut().for_each(|unread| unread.1 = None);
-        let answer = match &mut self.pending {
-            Ok(pending) => match pending.poll_raw(context) {
-                Poll::Ready(answer) => answer,
-                Poll::Pending => return Poll::Pending,
-            },
-            Err(error) => Err(error.clone()),
-        };
+        let answer = std::task::ready!(self.pending.poll_raw(context));
         let finish = self.finish.take().expect(ANSWERED);
         Poll::Ready(answer.and_then(finish))
     }
@@ -471,8 +505,8 @@ mod tests {
     fn waiting_for_an_answer_that_was_already_returned_panics() {
         let (sender, receiver) = oneshot::channel();
         sender.send(Ok(RawReply::new(1, 1, None))).unwrap();
-        let pending = Ok(Pending::new(receiver, Process::current()));
-        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))), unread: None };
+        let pending = Pending::new(receiver, Process::current());
+        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
         let answer = Pin::new(&mut reply).poll(&mut Context::from_waker(std::task::Waker::noop()));
         assert_eq!(answer, Poll::Ready(Ok(())));
         let _ = reply.wait();

@@ -4,6 +4,7 @@ use serde_core::de::{Deserialize, Deserializer, Error};
 use serde_core::ser::{Serialize, Serializer};
 use serde_json::{Value, from_value};
 
+use super::v2::Change;
 use super::{ClaimId, Text, check_lengths, v2};
 
 variants! {
@@ -74,6 +75,9 @@ impl From<Query> for super::Query {
         super::Message::V1(query)
     }
 }
+
+/// The fields of a `v2::Page`, up to its items.
+pub type Page = (bool, u64, u64, bool, Vec<Change>);
 
 /// A claim that exists: its ticket, its token if it is granted, and then its job if it has one.
 pub type ClaimState = (u64, Option<u64>, Option<Text>);

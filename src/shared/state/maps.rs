@@ -94,6 +94,10 @@ pub(super) fn cost_of(map: &str, key: &str, value: Option<&Text>) -> usize {
     value.map_or(0, |value| cost(&[map, key, value]))
 }
 
+pub(super) fn cost_in_page(change: &Change) -> usize {
+    cost(&[&change.key, change.value.as_deref().unwrap_or_default()])
+}
+
 impl Maps {
     /// Returns the version and the value of a key.
     pub fn get(&self, map: &str, key: &str) -> Option<(u64, &Text)> {
@@ -197,17 +201,15 @@ impl Maps {
         };
         let is_reset = !(horizon.max(1)..=revision).contains(&known);
         let (after, base) = if is_reset { (0, revision) } else { (after, base) };
-        let mut page = Page { is_reset, after, base, has_more: false, items: Vec::new() };
+        let mut page =
+            Page { is_reset, after, base, has_more: false, items: Vec::new(), pinned_at: None };
         let mut bytes = 0;
-        for change in state.changes_of(keys, after) {
+        for change in self.unknown_changes((map, keys), (after, base)) {
             if bytes >= PAGE_BYTES {
                 return Some(Page { has_more: true, ..page });
             }
-            if change.value.is_some() || change.version > base {
-                bytes += cost(&[&change.key, change.value.as_deref().unwrap_or_default()]);
-                page.after = change.version;
-                page.items.push(change.clone());
-            }
+            (page.after, bytes) = (change.version, bytes + cost_in_page(change));
+            page.items.push(change.clone());
         }
         let has_skipped_many = || {
             matches!(keys, Keys::Prefix(prefix) if !prefix.is_empty())
@@ -215,6 +217,16 @@ impl Maps {
         };
         (is_reset || !page.items.is_empty() || has_skipped_many())
             .then_some(Page { after: revision, ..page })
+    }
+
+    /// Returns the changes after the version `after`, except for removals up to the version `base`.
+    pub fn unknown_changes<'a>(
+        &'a self,
+        (map, keys): (&str, Keys<'a>),
+        (after, base): (u64, u64),
+    ) -> impl Iterator<Item = &'a Change> + use<'a> {
+        let changes = self.by_name.get(map).map(|state| state.changes_of(keys, after));
+        changes.into_iter().flatten().filter(move |it| it.value.is_some() || it.version > base)
     }
 
     pub fn save(&self) -> SavedMaps {

@@ -3,13 +3,14 @@
 //! `maps`, `counters`, `queues`, `claims` and `delays` each own a table, `timers` their periods, and
 //! `journal` what they have in common. This file applies the commands, and makes the changes that
 //! involve several tables. `transaction` applies a transaction, `reads` answers the queries, and
-//! `snapshot` saves the state.
+//! `pins` keeps the pages of long reads. `snapshot` saves the state.
 
 mod claims;
 mod counters;
 mod delays;
 mod journal;
 mod maps;
+mod pins;
 mod queues;
 mod reads;
 mod snapshot;
@@ -30,6 +31,7 @@ use self::counters::Counters;
 use self::delays::Delays;
 use self::journal::{Journal, refuse};
 use self::maps::Maps;
+use self::pins::Pins;
 use self::queues::Queues;
 use self::timers::Timer;
 use super::format::v2::{Holder, Target};
@@ -57,6 +59,7 @@ pub struct Shared {
     queues: Queues,
     claims: Claims,
     delays: Delays,
+    pins: Pins,
 }
 
 /// The effect that the end of a claim has on its job.
@@ -177,6 +180,7 @@ impl Shared {
             self.remove_holder(&key);
         }
         let ttl_ms = ttl_ms.filter(|_| self.claims.holder_of_key(&key).is_none());
+        self.pins.on_write();
         self.maps.write(key, value, ttl_ms, &mut self.journal)
     }
 
@@ -500,6 +504,45 @@ mod tests {
     }
 
     const ALL: Keys = Keys::Prefix("");
+
+    /// The keys that come and go exceed the tombstones, which would start a read without a pin again.
+    #[test]
+    fn a_pinned_read_keeps_its_version_and_continues_without_its_pin() {
+        let mut state = Shared::default();
+        let fill = |state: &mut Shared, digit: &str| {
+            let put = |key: u8| write(state, &key.to_string(), Some(digit.repeat(200_000)), None);
+            (0..20).map(put).for_each(drop);
+        };
+        let page = |state: &Shared, last: Option<&v2::Page>| {
+            let (after, base, pinned_at) =
+                last.map_or((0, 0, None), |it| (it.after, it.base, it.pinned_at));
+            let query =
+                v2::Query::Changes { map: "m".into(), prefix: "".into(), after, base, pinned_at };
+            let Watch::Answer(answer) = state.read(query.into(), true) else { panic!("no page") };
+            v2::Page::deserialize(&answer[0]).unwrap()
+        };
+        let has_only = |page: &v2::Page, digit| {
+            page.items.iter().all(|it| it.value.as_ref().is_some_and(|it| it.starts_with(digit)))
+        };
+        fill(&mut state, "1");
+        let (mut last, revision) = (page(&state, None), state.journal.revision);
+        fill(&mut state, "2");
+        let elsewhere = page(&restored(&state), Some(&last));
+        assert!(!elsewhere.is_reset && has_only(&elsewhere, '2'));
+        for key in 0..11_000 {
+            [Some("0".to_string()), None]
+                .map(|it| write(&mut state, &format!("t{key}"), it, None))
+                .into_iter()
+                .for_each(drop);
+        }
+        let mut count = last.items.len();
+        while last.has_more {
+            last = page(&state, Some(&last));
+            assert!(!last.is_reset && has_only(&last, '1'));
+            count += last.items.len();
+        }
+        assert_eq!((count, last.after), (20, revision));
+    }
 
     #[test]
     fn the_watcher_of_a_prefix_sees_only_its_keys_and_leaves_other_changes_behind() {

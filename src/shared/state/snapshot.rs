@@ -24,6 +24,7 @@ use super::counters::Counters;
 use super::delays::{Delays, SavedDelays};
 use super::journal::Journal;
 use super::maps::{Maps, SavedMap, SavedMaps};
+use super::pins::Pins;
 use super::queues::{Queues, SavedJob};
 use super::timers::Timer;
 
@@ -76,6 +77,7 @@ impl Shared {
             queues: Queues::load(jobs, &mut journal),
             claims: Claims::load(claims, &mut journal)?,
             delays: Delays::load(delays),
+            pins: Pins::default(),
             journal,
         })
     }

@@ -15,11 +15,11 @@ use std::time::Duration;
 use serde_core::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 
+use crate::shared::claim::Release;
 use crate::shared::connection::millis;
 use crate::shared::format::v2::{Action, ClaimState, Effect, ExpectedVersion, HeldClaim};
 use crate::shared::format::v2::{Holder, Outcome, Query, Target};
 use crate::shared::format::{ClaimId, Command, Message, Text, refusal, v1};
-use crate::shared::keeper::Release;
 use crate::shared::tenure::{Limits, Start, Step, Tenure};
 
 use super::World;

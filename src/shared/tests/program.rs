@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
+use crate::shared::claim::Release;
 use crate::shared::format::v2::{self, Action, Effect, ExpectedVersion, Outcome, Query, Target};
 use crate::shared::format::{Text, v1};
-use crate::shared::keeper::Release;
 
 use super::process::{Error, OwnedClaim, Process};
 use super::{JobPlan, World};

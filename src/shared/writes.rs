@@ -1,0 +1,62 @@
+//! The calls that write, and the replies with which the state machine refuses them. The ledger needs
+//! this for the results that the program drops.
+
+use serde_core::de::{DeserializeOwned, IgnoredAny};
+
+use crate::api::client::ledger::WriteKind;
+
+use super::connection::{error_of, invalid_reply};
+use super::error::Error;
+use super::format::Refusal;
+use super::format::v2::Outcome;
+
+pub(super) const PUT: WriteKind = unconditional("put");
+pub(super) const REMOVE: WriteKind = unconditional("remove");
+pub(super) const ADD: WriteKind = unconditional("add");
+pub(super) const SET: WriteKind = unconditional("set");
+pub(super) const PUSH: WriteKind = unconditional("push");
+pub(super) const PUSH_AFTER: WriteKind = unconditional("push_after");
+pub(super) const DISCARD: WriteKind = unconditional("discard");
+pub(super) const COMPARE_AND_SET: WriteKind =
+    WriteKind { name: "compare_and_set", refusal: other_version };
+pub(super) const COMPARE_AND_REMOVE: WriteKind =
+    WriteKind { name: "compare_and_remove", refusal: other_version };
+pub(super) const RETRY: WriteKind =
+    WriteKind { name: "retry", refusal: |it| if_false(it, &"no such job is set aside") };
+pub(super) const BREAK_LOCK: WriteKind =
+    WriteKind { name: "break_lock", refusal: |it| if_false(it, &"no owner has this token") };
+pub(super) const DONE: WriteKind =
+    WriteKind { name: "done", refusal: |it| if_false(it, &Error::Lost) };
+pub(super) const COMMIT: WriteKind = WriteKind { name: "commit", refusal: failed_condition };
+
+const fn unconditional(name: &'static str) -> WriteKind {
+    WriteKind { name, refusal: |reply| refusal_in(reply, |_: IgnoredAny| None) }
+}
+
+fn other_version(reply: &[u8]) -> Option<String> {
+    refusal_in(reply, |it: Option<u64>| it.is_none().then(|| "the key has another version".into()))
+}
+
+fn if_false(reply: &[u8], reason: &dyn ToString) -> Option<String> {
+    refusal_in(reply, |has_effect: bool| (!has_effect).then(|| reason.to_string()))
+}
+
+fn failed_condition(reply: &[u8]) -> Option<String> {
+    refusal_in(reply, |outcome| match outcome {
+        Outcome::Committed { .. } => None,
+        Outcome::Lost { .. } => Some(Error::Lost.to_string()),
+        Outcome::Conflict { .. } => Some("a conflict: a key has another version".to_string()),
+    })
+}
+
+/// `judge` decides about a reply that is no error.
+fn refusal_in<T: DeserializeOwned>(
+    reply: &[u8],
+    judge: impl FnOnce(T) -> Option<String>,
+) -> Option<String> {
+    match serde_json::from_slice::<Result<T, Refusal>>(reply) {
+        Ok(Ok(reply)) => judge(reply),
+        Ok(Err(refusal)) => Some(error_of(refusal).to_string()),
+        Err(error) => Some(invalid_reply(error).to_string()),
+    }
+}
