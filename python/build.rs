@@ -46,7 +46,7 @@ fn link_libgcc() -> Result {
 
 fn build_program(out: &Path, target: &str) -> Result {
     let profile = env::var("PROFILE")?;
-    // The running build has locked its own directory. `out` is `PROFILE/build/PACKAGE/out` there.
+    // The running build has locked its own directory. This one is inside it in each layout of Cargo.
     let build = out.ancestors().nth(3).ok_or("OUT_DIR has too few parents")?.join("program");
     // The library's own workspace is not usable in the sdist, which lacks its members and its lock
     // file. Cargo enables features of a dependency only if this package is selected, too.

@@ -1,6 +1,5 @@
 """Runs a replicated class for the native module."""
 
-import inspect
 import json
 from collections.abc import Callable
 
@@ -8,7 +7,7 @@ from . import _outcome
 from ._native import encode
 from ._runtime import logger
 from .errors import Fatal
-from .replicated import Replicated, kind_of
+from .replicated import Replicated, kind_of, parameters_of
 
 # These depend on the machine, so the other nodes may have applied the command.
 _FATAL = (Fatal, MemoryError, RecursionError)
@@ -129,8 +128,7 @@ class Driver:
 
 def _signature(method: Callable[..., object]) -> dict[str, object]:
     try:
-        # A decorator may take other arguments than the method that it wraps.
-        found = inspect.signature(method, follow_wrapped=False).parameters.values()
+        found = parameters_of(method).values()
     except (TypeError, ValueError):
         return {"parameters": [], "has_args": True, "has_kwargs": True}
     parameters = [

@@ -15,23 +15,22 @@ from collections.abc import Callable
 from typing import Protocol, TypeVar
 
 from . import _native
-from .errors import Error, RequestError, Unavailable
+from .errors import Error, RequestError
 
 T = TypeVar("T")
 
 # Waits return to the interpreter at this interval, so that it can handle signals.
 SLICE_SECONDS = 0.1
-# Time for which the exit waits for the commands of the nodes.
+# Time for which a `with` block waits for commands after an exception.
 EXIT_SECONDS = 3.0
-# The longest pause of the thread that logs. It also checks the commands that nobody waits for.
+# The longest pause of the thread that logs. It then passes the level of the logger on.
 _LOG_SECONDS = 0.25
 # Interval at which a greenlet checks for log lines or events.
 _POLL_SECONDS = 0.05
 
 
 class Stoppable(Protocol):
-    def stop(self) -> None: ...
-    def _flush(self, seconds: float) -> Callable[[], object]: ...
+    _node: _native.Node
 
 
 class Process:
@@ -129,7 +128,6 @@ def _write_log(process: Process) -> None:
     is_last = False
     while not is_last and process is current():  # a greenlet survives a fork
         is_last = process.has_stopped
-        _native.check_unread()
         for level, text in receive(_native.take_lines, 0 if is_last else _LOG_SECONDS):
             with contextlib.suppress(Exception):  # a broken handler must not end this thread
                 logger.log(level, "%s", text)
@@ -145,7 +143,7 @@ class _LastStep:
 
     def __del__(self) -> None:
         if self._getpid() == self._process_id:
-            self._held.clear()  # releases the locks that no daemon thread was using
+            self._held.clear()  # the close would first give their owners time to stop
             self._close_remotes()
 
 
@@ -173,7 +171,15 @@ def _exit_after_threads() -> None:
             threads[0].join()
         _stop_all()
         _native.close_remotes()
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(Exception):  # it may be closed or missing
+                stream.flush()
+        if not has_failed:
+            _native.exit_if_writes_failed()
 
+    # The finalizers run in a `finally` block.
+    failure = sys.exc_info()[1]
+    has_failed = failure is not None and getattr(failure, "code", 1) not in (0, None)
     if others():
         threading.Thread(target=close, name="kontiki-exit").start()
     else:
@@ -191,28 +197,34 @@ def _stop_all() -> None:
         nodes = list(process.nodes)
     with contextlib.suppress(ValueError):  # this is not the main thread
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # in case a command does not end
-    _native.begin_exit()
+    _native.begin_exit(has_failed=hasattr(sys, "last_value"))
+    _QuietHook.install()
     if process.running:
         _native.close_remotes()  # their commands may need these nodes
-        _flush(list(process.running))
-    for node in nodes:
-        node.stop()
-    _native.check_unread()
+    _native.stop_all([node._node for node in nodes])
     process.has_stopped = True
-    _native.interrupt_lines()
+    _native.end_lines()
     process.log_thread.join(5)
 
 
-def _flush(nodes: list[Stoppable]) -> None:
-    """Waits for the commands of all nodes at the same time."""
-    waits = []
-    for node in nodes:
-        with contextlib.suppress(RequestError):  # the node has failed, and has logged why
-            waits.append(node._flush(EXIT_SECONDS))
-    for wait in waits:
-        try:
-            wait()
-        except Unavailable as error:
-            print(f"kontiki: the exit gives up the commands of a node: {error}", file=sys.stderr)
-        except RequestError:
-            pass
+class _QuietHook:
+    """Omits the traceback of a daemon thread that ends because its node or its client has ended."""
+
+    def __init__(self) -> None:
+        self._report = threading.excepthook
+
+    @staticmethod
+    def install() -> None:
+        if not isinstance(threading.excepthook, _QuietHook):
+            threading.excepthook = _QuietHook()
+
+    def __call__(self, args: threading.ExceptHookArgs) -> None:
+        error = args.exc_value
+        if not (isinstance(error, RequestError) and (error._is_silent or current().is_exiting)):
+            self._report(args)
+
+
+def silence(error: RequestError) -> None:
+    """Lets this error end its thread without a traceback."""
+    error._is_silent = True
+    _QuietHook.install()

@@ -66,9 +66,9 @@ class _Claim:
 class Terms(Generic[C]):
     """For `for` and `async for`. Each round owns a guard, which ends with the round or the loop."""
 
-    def __init__(self, acquire: Callable[[], Pending[C]], what: str, has_timeout: bool) -> None:
-        self._guards = Endless(acquire, what, has_timeout)
-        self._name = None if has_timeout else what
+    def __init__(self, acquire: Callable[[], Pending[C]], what: str, timeout: float | None) -> None:
+        self._guards = Endless(acquire, what, timeout)
+        self._name = what if timeout is None else None
 
     def __iter__(self) -> Iterator[C]:
         for guard in self._guards:

@@ -1,6 +1,5 @@
 """Calls the commands and queries of a replicated class."""
 
-import inspect
 import json
 import warnings
 from collections.abc import Callable
@@ -9,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 from . import _native, _outcome
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
-from .replicated import Replicated, kind_of
+from .replicated import Replicated, kind_of, parameters_of
 
 S = TypeVar("S", bound=Replicated)
 
@@ -106,7 +105,7 @@ class Client(_Client):
 
 def _check_options(cls: type, name: str, options: frozenset[str]) -> None:
     """A caller with `sync=True` does not wait, so it would never see that the node refuses it."""
-    parameters = inspect.signature(getattr(cls, name), follow_wrapped=False).parameters
+    parameters = parameters_of(getattr(cls, name))
     unknown = sorted(options.difference(parameters))
     if unknown and not any(it.kind == it.VAR_KEYWORD for it in parameters.values()):
         raise TypeError(

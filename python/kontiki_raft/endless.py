@@ -2,11 +2,12 @@
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
-from ._runtime import logger
+from ._runtime import logger, silence
 from .errors import RequestError
 from .pending import Pending
 
@@ -25,10 +26,10 @@ class Endless(Generic[T]):
     stopped, or its remote client was closed.
     """
 
-    def __init__(self, start: Callable[[], Pending[T]], what: str, has_timeout: bool) -> None:
+    def __init__(self, start: Callable[[], Pending[T]], what: str, timeout: float | None) -> None:
         self._start = start
         self._what = what
-        self._has_timeout = has_timeout
+        self._has_timeout = timeout is not None
         self._warn_at = 0.0
         self._is_closed = False
         self._waits: set[Pending[T]] = set()
@@ -43,6 +44,8 @@ class Endless(Generic[T]):
                     return pending.wait()
             except RequestError as error:
                 if not self._continues_after(error):
+                    if error.kind == "stopped" and threading.current_thread().daemon:
+                        silence(error)
                     raise
             time.sleep(_PAUSE_SECONDS)
         raise StopIteration

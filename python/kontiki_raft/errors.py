@@ -13,6 +13,7 @@ class RequestError(Error):
     """A request has failed. `kind` is the name of the Rust error, such as `"stopped"`."""
 
     kind = ""
+    _is_silent = False
 
     @property
     def is_outage(self) -> bool:
@@ -61,9 +62,9 @@ class Forked(RequestError):
 
 
 class CloseError(Error):
-    """A remote client has ended, and some commands that nobody has waited for have not succeeded.
+    """`flush`, `close` or `stop` has found commands that failed unread, or has given some up.
 
-    `failed` commands have no effect. `unknown` commands may have one.
+    `failed` commands were refused or never committed. `unknown` commands may have an effect.
     """
 
     failed = 0
@@ -83,6 +84,7 @@ class Fatal(BaseException):
 CLASSES: dict[str, type[Exception]] = {
     "": RequestError,
     "busy": Busy,
+    "close": CloseError,
     "config": ConfigError,
     "conflict": Conflict,
     "forked": Forked,

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from . import node
+from ._runtime import logger
 from .client import Client
-from .errors import RequestError
+from .errors import CloseError, RequestError
 from .pending import Pending
 from .replicated import Replicated, command, query
 
@@ -69,7 +70,7 @@ class RaftNode:
     def stop(self) -> None:
         with self._lock:
             self._is_started = False
-            self._node.stop()
+            self._stop_node()
             self._stopped.set()
 
     def client_request(self, value: object, id_num: object = -1) -> None:
@@ -103,7 +104,7 @@ class RaftNode:
     def pause(self) -> None:
         with self._lock:
             self._is_paused = True
-            self._node.stop()
+            self._stop_node()
 
     def un_pause(self) -> None:
         with self._lock:
@@ -116,6 +117,12 @@ class RaftNode:
     def join(self, timeout: float | None = None) -> None:
         """Waits until the node is stopped."""
         self._stopped.wait(timeout)
+
+    def _stop_node(self) -> None:
+        try:
+            self._node.stop()
+        except CloseError as error:  # programs for raft-lite expect no exception
+            logger.error("%s: %s", self.name, error)
 
     def _new_log(self) -> _Log:
         self._log = _Log()

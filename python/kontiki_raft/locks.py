@@ -51,13 +51,6 @@ class Guard(_Claim):
         return self._finish()
 
 
-class _Attempt(_PendingClaim[Guard | None]):
-    __slots__ = ()
-
-    def __bool__(self) -> bool:
-        return self.wait() is not None
-
-
 class Lock:
     """`with` and `async with` hold the lock, and return its `Guard`. It is not reentrant."""
 
@@ -72,18 +65,24 @@ class Lock:
         self._last: tuple[object, Guard] | None = None
 
     def acquire(self) -> Pending[Guard]:
-        """Enters the queue of the lock. Only `wait` or `await` blocks until it is granted."""
-        call, caller = self._client.acquire(self.name, self._published), _caller()
-        return _PendingClaim(call, lambda it: self._guard(it, caller), self._client, self._what)
+        """Waits for the lock with `wait` or `await`. As a statement or a condition, it blocks."""
+        name, published, caller = self.name, self._published, _caller()
+        return _PendingClaim(
+            lambda client: client.acquire(name, published),
+            lambda claim: self._guard(claim, caller),
+            self._client,
+            self._what,
+        )._wait_if_discarded()
 
     def try_acquire(self) -> Pending[Guard | None]:
-        """The result is `None` if the lock has an owner. As a condition, the call waits for it."""
-        call, caller = self._client.try_acquire(self.name, self._published), _caller()
-
-        def convert(output: _native.Claim | str) -> Guard | None:
-            return None if isinstance(output, str) else self._guard(output, caller)
-
-        return _Attempt(call, convert, self._client, self._what)
+        """The result is `None` if the lock has an owner."""
+        name, published, caller = self.name, self._published, _caller()
+        return _PendingClaim(
+            lambda client: client.try_acquire(name, published),
+            lambda output: None if isinstance(output, str) else self._guard(output, caller),
+            self._client,
+            self._what,
+        )
 
     def release(self) -> None:
         """Blocks until the lock is released that this thread or task has from this object."""
@@ -97,7 +96,7 @@ class Lock:
 
     def campaign(self) -> Terms[Guard]:
         """Acquires the lock for each round of a loop, without end. This suits a singleton."""
-        return Terms(self.acquire, self._what, self._client.has_timeout)
+        return Terms(self.acquire, self._what, self._client.timeout)
 
     def owner(self) -> Pending[Owner | None]:
         return Pending(self._client.owner(self.name), _optional_owner)

@@ -1,16 +1,20 @@
 """Maps, their watches, and held keys."""
 
+import contextlib
 import json
 from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native, _runtime
-from ._native import encode
+from ._native import encode_stored
+from ._step import MAX_STEPS, _Step
 from ._typing import V
 from .claims import Terms, _Claim
 from .endless import Endless
 from .errors import Refused
 from .pending import Pending, _PendingClaim
+
+_NO_DEFAULT: Any = object()
 
 if TYPE_CHECKING:
 
@@ -80,7 +84,12 @@ class Prefix(Mapping[str, V]):
 
     def changes_since(self, version: int, key: str | None = None) -> Pending[Changes[V]]:
         """Waits for changes of all keys or one key. Version 0 returns everything at once."""
+        self._check_key(key)
         return Pending(self._watch(version, key), _changes)
+
+    def _check_key(self, key: str | None) -> None:
+        if key is not None and not key.startswith(self._prefix):
+            raise ValueError(f"the key {key!r} does not start with the prefix {self._prefix!r}")
 
     def _watch(self, version: int, key: str | None) -> _native.Call:
         if key is None:
@@ -89,6 +98,7 @@ class Prefix(Mapping[str, V]):
 
     def watch(self, version: int = 0, key: str | None = None) -> Endless[Changes[V]]:
         """Returns the changes without end, for `for` or `async for`."""
+        self._check_key(key)
 
         def advance(text: str) -> Changes[V]:
             nonlocal version
@@ -96,8 +106,8 @@ class Prefix(Mapping[str, V]):
             version = changes.version
             return changes
 
-        what, has_timeout = f"changes of the map {self.name!r}", self._client.has_timeout
-        return Endless(lambda: Pending(self._watch(version, key), advance), what, has_timeout)
+        what, timeout = f"changes of the map {self.name!r}", self._client.timeout
+        return Endless(lambda: Pending(self._watch(version, key), advance), what, timeout)
 
     def copy(self) -> dict[str, V]:
         """Returns all keys at one version."""
@@ -128,13 +138,15 @@ class Prefix(Mapping[str, V]):
 class Map(Prefix[V], MutableMapping[str, V]):
     """A mapping whose operations block. The methods that return a `Pending` do not.
 
-    Values are copies. Iteration reads the whole map. `pop`, `setdefault` and `update` take several
-    steps, so use `compare_and_set` or a transaction if other clients write the same key.
+    Values are copies, and iteration reads the whole map. Only one client can `pop` a value, or win
+    a `setdefault`. `update` and `clear` change as many keys together as fit into a transaction.
     """
 
     def __init__(self, client: _native.Structures, name: str, ttl: float | None) -> None:
         super().__init__(client, name, "")
         self._ttl = ttl
+        # The keys that `popitem` tries next, so that it need not read the map for each one.
+        self._keys_to_pop: list[str] = []
 
     def prefix(self, prefix: str) -> Prefix[V]:
         """Returns the keys that start with a text, to read and to watch them."""
@@ -142,12 +154,12 @@ class Map(Prefix[V], MutableMapping[str, V]):
 
     def put(self, key: str, value: V) -> Pending[int]:
         """Returns the new version."""
-        call = self._client.put(self.name, key, encode(value, "value"), self._ttl)
+        call = self._client.put(self.name, key, encode_stored(value, "value"), self._ttl)
         return Pending(call, json.loads)
 
     def compare_and_set(self, key: str, version: int | None, value: V) -> Pending[int | None]:
         """Writes if the key has this version, or is absent for `None`. Returns the new version."""
-        text = encode(value, "value")
+        text = encode_stored(value, "value")
         call = self._client.compare_and_set(self.name, key, version, text, self._ttl)
         return Pending(call, json.loads)
 
@@ -157,12 +169,14 @@ class Map(Prefix[V], MutableMapping[str, V]):
 
     def hold(self, key: str, value: V) -> Pending[HeldKey]:
         """Sets a key that ends with its guard or its process. A long outage ends it, too."""
-        call = self._client.hold(self.name, key, encode(value, "value"))
-        return _PendingClaim(call, HeldKey, self._client, f"the key {key!r}")
+        name, text = self.name, encode_stored(value, "value")
+        return _PendingClaim(
+            lambda client: client.hold(name, key, text), HeldKey, self._client, f"the key {key!r}"
+        )._wait_if_discarded()
 
     def keep_holding(self, key: str, value: V) -> Terms[HeldKey]:
         """Holds the key for each round of a loop, without end. This suits a registry."""
-        return Terms(lambda: self.hold(key, value), f"the key {key!r}", self._client.has_timeout)
+        return Terms(lambda: self.hold(key, value), f"the key {key!r}", self._client.timeout)
 
     def __setitem__(self, key: str, value: V) -> None:
         self.put(key, value).wait()
@@ -170,6 +184,58 @@ class Map(Prefix[V], MutableMapping[str, V]):
     def __delitem__(self, key: str) -> None:
         if not self.remove(key).wait():
             raise KeyError(key)
+
+    def pop(self, key: str, default: Any = _NO_DEFAULT) -> Any:
+        while found := self.read(key).wait():
+            if self.remove(key, found.version).wait():
+                return found.value
+        if default is _NO_DEFAULT:
+            raise KeyError(key)
+        return default
+
+    def popitem(self) -> tuple[str, V]:
+        while True:
+            try:
+                key = self._keys_to_pop.pop()
+            except IndexError:
+                keys = [*self.copy()]
+                if not keys:
+                    raise KeyError(f"the map {self.name!r} is empty") from None
+                key, self._keys_to_pop = keys.pop(), keys
+            with contextlib.suppress(KeyError):
+                return key, self.pop(key)
+
+    def setdefault(self, key: str, default: Any = None) -> Any:
+        while not (found := self.read(key).wait()):
+            if self.compare_and_set(key, None, default).wait():
+                return default
+        return found.value
+
+    def update(self, other: Any = (), /, **values: V) -> None:
+        items = dict(other.items() if isinstance(other, Mapping) else other, **values).items()
+        texts = {key: encode_stored(value, "value") for key, value in items}
+        self._write([_Step("put", self.name, *it, seconds=self._ttl) for it in texts.items()])
+
+    def clear(self) -> None:
+        self._write([_Step("remove", self.name, key) for key in self.copy()])
+
+    def _write(self, steps: list[_Step], size: int = MAX_STEPS) -> None:
+        """Commits the steps in transactions of this size, or in smaller ones after a refusal."""
+        for start in range(0, len(steps), size):
+            part = steps[start : start + size]
+            if len(part) == 1:
+                self._write_one(part[0])
+                continue
+            try:
+                Pending(self._client.commit([], part), str).wait()
+            except Refused:
+                self._write(part, (len(part) + 1) // 2)
+
+    def _write_one(self, step: _Step) -> None:
+        if step.kind == "remove":
+            self.remove(step.key).wait()
+        else:
+            Pending(self._client.put(self.name, step.key, step.json, self._ttl), str).wait()
 
 
 def _versioned(text: str) -> Versioned[Any] | None:

@@ -78,9 +78,15 @@ class RaftNode(Generic[State_co]):
         _runtime.current().running.add(self)
 
     def stop(self) -> None:
-        """Stops the node, which remains a member. A leader first hands over."""
-        self._node.stop()
-        _runtime.current().running.discard(self)
+        """Releases the claims, waits up to 3 s for pending commands, and stops the node.
+
+        It remains a member, and a leader first hands over. Raises `CloseError` afterwards if
+        commands have remained, or have failed unread.
+        """
+        try:
+            self._node.stop()
+        finally:
+            _runtime.current().running.discard(self)
 
     def client_request(self, request: object) -> Pending[Reply]:
         """Sends a `Request`. Any other value is a command."""
@@ -90,16 +96,13 @@ class RaftNode(Generic[State_co]):
         """Returns the status of this node at once. Its `entry` is the newest command."""
         return status_of(json.loads(self._node.status()))
 
-    def _flush(self, seconds: float) -> Callable[[], object]:
-        """Returns a function that waits until the earlier commands of this node have ended."""
-        return Pending(self._node.flush(seconds), str).wait
-
     def __enter__(self) -> "RaftNode[State_co]":
         self.start()
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.stop()
+    def __exit__(self, kind: object, *exception: object) -> None:
+        with _keeping_exception(kind):
+            self.stop()
 
 
 class Remote:
@@ -140,9 +143,9 @@ class Remote:
         self.ready(timeout).wait()
 
     def close(self, timeout: float = CLOSE_SECONDS) -> None:
-        """Refuses new requests, and waits for pending commands and releases.
+        """Refuses new requests, releases the claims, and waits for pending commands.
 
-        Raises `CloseError` if some remain after `timeout` seconds, or have failed unnoticed.
+        Raises `CloseError` if some remain after `timeout` seconds, or have failed unread.
         """
         closing = self._close(timeout)
         with self._giving_up_if_interrupted(closing):
@@ -155,7 +158,7 @@ class Remote:
             await closing
 
     def _close(self, timeout: float) -> Pending[None]:
-        return Pending(self._remote.close(timeout), _raise_close_error)
+        return Pending(self._remote.close(timeout), json.loads)
 
     @contextlib.contextmanager
     def _giving_up_if_interrupted(self, closing: Pending[None]) -> Iterator[None]:
@@ -191,13 +194,6 @@ def native_of(cluster: RaftNode | Remote) -> _native.Node | _native.Remote:
     if isinstance(cluster, Remote):
         return cluster._remote
     raise TypeError(f"a client needs a RaftNode or a Remote, not a {type(cluster).__name__}")
-
-
-def _raise_close_error(text: str) -> None:
-    if fields := json.loads(text):
-        error = CloseError(fields[0])
-        error.failed, error.unknown, error.reason = fields[1:]
-        raise error
 
 
 @contextlib.contextmanager

@@ -4,18 +4,23 @@ import asyncio
 import contextlib
 import importlib
 import os
+import sys
 import time
 import warnings
 from collections.abc import Callable, Generator
 from typing import Any, Generic, TypeVar
 
 from . import _native, _runtime
+from ._statements import discards_result
 from .errors import Error
 
 T = TypeVar("T")
 
 # Maximum time for which an interrupted wait for a lock or a job waits to leave its queue.
 LEAVE_SECONDS = 1.0
+# Time that the cluster has to grant a free lock, even if the timeout of the wait is shorter. It is
+# below the shortest timeout of the requests, so that an outage still raises `TimeoutError`.
+_ANSWER_SECONDS = 0.9
 # A greenlet is woken when its result is there. It also checks at this interval, because gevent
 # ends a program in which nothing but a foreign thread can wake a greenlet.
 _GREENLET_SECONDS = 5.0
@@ -39,22 +44,19 @@ class _Reminder:
 class Pending(Generic[T]):
     """A call that has been sent. A command continues even if nobody waits for it.
 
-    Its failure is logged then. Except after `Lock.try_acquire`, the object itself is always true.
+    Its failure is logged then, and `flush`, `close` or `stop` raises it. In a condition or a
+    comparison, the object waits, and stands for its result.
     """
 
-    __slots__ = ("_call", "_convert", "_is_awaited", "_reminder")
+    __slots__ = ("_call", "_convert", "_is_awaited")
 
     def __init__(self, call: _native.Call, convert: Callable[[Any], T]) -> None:
         self._call = call
         self._convert = convert
         self._is_awaited = False
-        self._reminder: _Reminder | None = None
 
     def wait(self, timeout: float | None = None) -> T:
         """Blocks until the result is there. Raises `TimeoutError` after `timeout` seconds."""
-        self._is_awaited = True
-        if self._reminder is not None:
-            self._reminder.dismiss()
         output = self._call.result()
         return self._convert(self._block(timeout) if output is None else output)
 
@@ -72,9 +74,6 @@ class Pending(Generic[T]):
                 raise TimeoutError(f"there is no result after {timeout} s; a command continues")
 
     def __await__(self) -> Generator[Any, None, T]:
-        self._is_awaited = True
-        if self._reminder is not None:
-            self._reminder.dismiss()
         return self._result().__await__()
 
     async def _result(self) -> T:
@@ -86,18 +85,35 @@ class Pending(Generic[T]):
                 wakers[token] = lambda: loop.call_soon_threadsafe(woken.set)
                 output = self._call.poll(token)
                 if output is not None:
+                    self._is_awaited = True
                     return self._convert(output)
                 await woken.wait()
         finally:
             wakers.pop(token, None)
 
     def __bool__(self) -> bool:
-        if not self._is_awaited and self._reminder is None:
-            self._reminder = _Reminder(
-                "a Pending was used as a condition, and nobody has waited for it. It is always "
-                "true, so test the result of wait() or await"
+        return bool(self._wait_implicitly())
+
+    def __eq__(self, other: object) -> bool:
+        return self is other if isinstance(other, Pending) else self._wait_implicitly() == other
+
+    __hash__ = object.__hash__
+
+    def _wait_implicitly(self) -> T:
+        if not self._is_awaited and _is_in_event_loop():
+            raise RuntimeError(
+                "this call returns a Pending, and waiting for it would block the event loop: "
+                "await it, and use the result"
             )
-        return True
+        return self.wait()
+
+
+def _is_in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _wait_in_greenlet(call: _native.Call, seconds: float) -> Any:
@@ -118,21 +134,51 @@ def _wait_in_greenlet(call: _native.Call, seconds: float) -> Any:
 
 
 class _PendingClaim(Pending[T]):
-    """A wait for a lock, a job or a key. An interruption ends it, and releases its claim."""
+    """A wait for a lock, a job or a key. It starts with `wait` or `await`.
 
-    __slots__ = ("_client",)
+    An interruption ends it, and releases its claim.
+    """
+
+    __slots__ = ("_client", "_reminder", "_start")
 
     def __init__(
-        self, call: _native.Call, convert: Callable[[Any], T], client: _native.Structures, what: str
+        self,
+        start: Callable[[_native.Structures], _native.Call],
+        convert: Callable[[Any], T],
+        client: _native.Structures,
+        what: str,
     ) -> None:
-        super().__init__(call, convert)
+        super().__init__(start(client), convert)
         self._client = client
+        # `None` after the start of the wait.
+        self._start: Callable[[_native.Structures], _native.Call] | None = start
         self._reminder = _Reminder(
             f"nobody has waited for {what}, so this process has not received it. The call returns "
             "a Pending at once: add .wait(), or await it"
         )
 
+    def _wait_if_discarded(self) -> "_PendingClaim[T]":
+        """Blocks if the function that calls this method was called as a statement."""
+        if discards_result(sys._getframe(2)):
+            self._wait_implicitly()
+        return self
+
+    def _wait_implicitly(self) -> T:
+        self._reminder.dismiss()
+        return super()._wait_implicitly()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        self._start = None
+        self._reminder.dismiss()
+        return super().__await__()
+
     def wait(self, timeout: float | None = None) -> T:
+        start, self._start = self._start, None
+        self._reminder.dismiss()
+        if start is not None and timeout is not None and timeout < _ANSWER_SECONDS:
+            # The cluster decides whether the claim would have to wait longer.
+            limits = [max(0.0, it) for it in (timeout, self._client.timeout) if it is not None]
+            self._call, timeout = start(self._client.within(min(limits))), _ANSWER_SECONDS
         try:
             return super().wait(timeout)
         except BaseException as error:
@@ -155,4 +201,4 @@ class _PendingClaim(Pending[T]):
         self._call.cancel()
         if isinstance(error, Error):  # the call has ended by itself
             return None
-        return Pending(self._client.flush(LEAVE_SECONDS), str)
+        return Pending(self._client.within(LEAVE_SECONDS).earlier_commands(), str)

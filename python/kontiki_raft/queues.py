@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Generic
 
 from . import _native
-from ._native import encode
+from ._native import encode_stored
 from ._typing import V
 from .claims import _Claim
 from .endless import Endless
@@ -48,11 +48,12 @@ class Queue(Generic[V]):
         self._what = f"a job of the queue {name!r}"
 
     def push(self, job: V) -> Pending[None]:
-        return Pending(self._client.push(self.name, encode(job, "job")), json.loads)
+        return Pending(self._client.push(self.name, encode_stored(job, "job")), json.loads)
 
     def push_after(self, seconds: float, job: V) -> Pending[None]:
         """Stores the job at once, and appends it after this time."""
-        return Pending(self._client.push_after(self.name, seconds, encode(job, "job")), json.loads)
+        text = encode_stored(job, "job")
+        return Pending(self._client.push_after(self.name, seconds, text), json.loads)
 
     def take(self) -> Pending[Job[V]]:
         return self._take(None)
@@ -63,8 +64,8 @@ class Queue(Generic[V]):
             job._name_in_loop = name_in_loop
             return job
 
-        call = self._client.take(self.name, self._attempts)
-        return _PendingClaim(call, convert, self._client, self._what)
+        name, attempts = self.name, self._attempts
+        return _PendingClaim(lambda it: it.take(name, attempts), convert, self._client, self._what)
 
     def waiting(self) -> Pending[int]:
         """Returns the number of jobs that wait for a worker or for the end of a delay."""
@@ -83,9 +84,9 @@ class Queue(Generic[V]):
         return Pending(self._client.discard(self.name, id), json.loads)
 
     def __iter__(self) -> Endless[Job[V]]:
-        has_timeout = self._client.has_timeout
-        name_in_loop = None if has_timeout else self._what
-        return Endless(lambda: self._take(name_in_loop), self._what, has_timeout)
+        timeout = self._client.timeout
+        name_in_loop = self._what if timeout is None else None
+        return Endless(lambda: self._take(name_in_loop), self._what, timeout)
 
     def __aiter__(self) -> Endless[Job[V]]:
         return self.__iter__()

@@ -1,7 +1,9 @@
 """State machines that are Python classes."""
 
+import inspect
 import json
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from . import _native
@@ -37,6 +39,17 @@ def query(method: Callable[Concatenate[Any, P], R]) -> "_Method[P, R]":
 def kind_of(cls: type, name: str) -> str | None:
     """Returns whether a method is a command or a query."""
     return getattr(getattr(cls, name, None), "_kontiki_kind", None)
+
+
+def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
+    """Returns those of the outermost decorator, which may differ from those of the method."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # Evaluating an annotation would fail for a name that only type checkers import.
+        options["annotation_format"] = Format.STRING
+    return inspect.signature(method, follow_wrapped=False, **options).parameters
 
 
 class Replicated:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from . import _native
-from ._native import encode
+from ._native import encode_stored
 from .counters import Counter
 from .locks import Guard, Lock, Owner, owner_of
 from .maps import Changes, Map, Versioned
@@ -85,8 +85,11 @@ class SharedClient:
         return self._client.lease_time()
 
     def flush(self) -> Pending[None]:
-        """Ends when the commands that were sent before have ended, including releases."""
-        return Pending(self._client.flush(None), json.loads)
+        """Ends when the commands that were sent before have ended, including releases.
+
+        Raises `CloseError` if a write of this client has failed, and its result was dropped.
+        """
+        return Pending(self._client.flush(), json.loads)
 
     def map(self, name: str, ttl: float | None = None) -> Map[Any]:
         """With `ttl`, the keys that this object writes expire after so many seconds."""
@@ -101,7 +104,8 @@ class SharedClient:
 
     def lock(self, name: str, *, publish: object = None) -> Lock:
         """While this object owns the lock, others read `publish` as the `value` of its owner."""
-        return Lock(self._client, name, None if publish is None else encode(publish, "publish"))
+        published = None if publish is None else encode_stored(publish, "publish")
+        return Lock(self._client, name, published)
 
     def transaction(self) -> Transaction:
         return Transaction(self._client)

@@ -1,5 +1,6 @@
 """What a node knows about itself and its cluster."""
 
+import json
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,7 +51,7 @@ def status_of(fields: dict[str, Any]) -> Status:
     entry = fields.pop("entry")
     same = ("node", "role", "term", "leader", "fencing_token", "commit_index", "applied_index")
     return Status(
-        entry=entry and Entry(**entry),
+        entry=entry and Entry(entry["index"], entry["term"], json.loads(entry["json"])),
         members=[_member_of(member) for member in fields["members"]],
         health=fields["health"]["kind"],
         details=fields,

@@ -12,9 +12,11 @@ import pytest
 from ._driver import Driver
 from .client import Client, ClientOf
 from .config import Config
+from .errors import NotFound
 from .node import RaftNode
 from .pending import Pending
 from .replicated import Replicated
+from .request import Request
 
 S = TypeVar("S", bound=Replicated)
 
@@ -149,7 +151,8 @@ class _CheckedClient:
         __tracebackhide__ = True
         first = self._nodes[0]
         if not self._checks.are_reported and first.check_committed_entry().health != "failed":
-            first._flush(_SECONDS)()
+            with contextlib.suppress(NotFound):  # a read follows the commands of its node
+                first.client_request(Request.lookup("~")).wait()
             self._check_up_to(first.check_committed_entry().applied_index)
 
 

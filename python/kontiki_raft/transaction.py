@@ -2,10 +2,11 @@
 
 import json
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from . import _native
-from ._native import encode
+from ._native import encode_stored
+from ._step import _Step
 from ._typing import V
 from .counters import Counter
 from .locks import Guard
@@ -22,15 +23,6 @@ class Committed:
 
     versions: list[int]
     sums: list[int]
-
-
-class _Step(NamedTuple):
-    kind: str
-    name: str
-    key: str = ""
-    json: str = ""
-    number: int = 0
-    seconds: float | None = None
 
 
 class Transaction:
@@ -69,7 +61,7 @@ class Transaction:
 
     def put(self, map: Map[V], key: str, value: V) -> "Transaction":
         name = _checked(map, Map).name
-        return self._with(_Step("put", name, key, encode(value, "value"), seconds=map._ttl))
+        return self._with(_Step("put", name, key, encode_stored(value, "value"), seconds=map._ttl))
 
     def remove(self, map: Map[Any], key: str) -> "Transaction":
         return self._with(_Step("remove", _checked(map, Map).name, key))
@@ -85,7 +77,7 @@ class Transaction:
 
     def push_after(self, queue: Queue[V], seconds: float, job: V) -> "Transaction":
         name = _checked(queue, Queue).name
-        return self._with(_Step("push", name, json=encode(job, "job"), seconds=seconds))
+        return self._with(_Step("push", name, json=encode_stored(job, "job"), seconds=seconds))
 
     def commit(self) -> Pending[Committed]:
         self._reminder.dismiss()

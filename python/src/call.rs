@@ -13,10 +13,10 @@ use pyo3::prelude::*;
 
 use crate::claim::Claim;
 use crate::errors::{Failure, duration};
+use crate::exit::is_ended_by_exit;
 use crate::notices::wake_task;
 use crate::process::Local;
 use crate::remote::KeepOpen;
-use crate::unread;
 
 /// The result of a call.
 #[derive(Clone, IntoPyObject)]
@@ -28,7 +28,7 @@ pub enum Output {
     Claim(Claim),
 }
 
-pub type Running = Pin<Box<dyn Future<Output = Result<Output, Failure>> + Send>>;
+type Running = Pin<Box<dyn Future<Output = Result<Output, Failure>> + Send>>;
 
 enum State {
     Running(Running),
@@ -59,8 +59,6 @@ impl Wake for Sleepers {
 pub struct Call {
     progress: Local<Progress>,
     keep_open: KeepOpen,
-    /// The name of a command, and whether its reply can be a Python exception.
-    command: Option<(Arc<str>, bool)>,
 }
 
 struct Progress {
@@ -68,15 +66,13 @@ struct Progress {
     sleepers: Arc<Sleepers>,
 }
 
-/// A command continues without its call, so its failure needs another reader.
-impl Drop for Call {
+/// The exit refuses the commands of daemon threads, which must not change its code. The library reports
+/// only the results that are dropped.
+impl Drop for Progress {
     fn drop(&mut self) {
-        if let Some((name, has_outcome)) = self.command.take()
-            && let Ok(progress) = self.progress.get()
-            && let Some(future) = progress.take_future()
-        {
-            let failures = self.keep_open.failures();
-            unread::follow(unread::Command { name, has_outcome, failures }, future);
+        if is_ended_by_exit() {
+            let placeholder = State::Done(Ok(Output::Json(String::new())));
+            std::mem::forget(std::mem::replace(self.state.get_mut(), placeholder));
         }
     }
 }
@@ -85,7 +81,7 @@ impl Call {
     pub fn new(future: impl Future<Output = Result<Output, Failure>> + Send + 'static) -> Call {
         let state = Mutex::new(State::Running(Box::pin(future)));
         let progress = Local::new(Progress { state, sleepers: Arc::default() });
-        Call { progress, keep_open: KeepOpen::default(), command: None }
+        Call { progress, keep_open: KeepOpen::default() }
     }
 
     /// Runs a function that blocks in a new thread, so that Ctrl-C can end the wait for it.
@@ -104,29 +100,9 @@ impl Call {
         self.keep_open = client.clone();
         self
     }
-
-    /// Marks a command, whose failure is logged if nobody reads it.
-    pub fn of_command(mut self, name: &str) -> Call {
-        self.command = Some((name.into(), false));
-        self
-    }
-
-    /// Marks a command of a Python class, whose exception is logged, too.
-    pub fn of_method(mut self, name: &Arc<str>) -> Call {
-        self.command = Some((Arc::clone(name), true));
-        self
-    }
 }
 
 impl Progress {
-    fn take_future(&self) -> Option<Running> {
-        let placeholder = State::Done(Ok(Output::Json(String::new())));
-        match std::mem::replace(&mut *self.state.lock(), placeholder) {
-            State::Running(future) => Some(future),
-            State::Done(_) => None,
-        }
-    }
-
     fn result(&self) -> Option<Result<Output, Failure>> {
         let mut state = self.state.lock();
         if let State::Running(future) = &mut *state {

@@ -5,17 +5,16 @@ use std::sync::Arc;
 use kontiki::shared::{HeldKey, Job, LockGuard, Transaction};
 use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
-use serde_json::Value;
 
 use crate::call::{Call, Output};
 use crate::errors::Failure;
 use crate::process::Local;
 use crate::remote::KeepOpen;
-use crate::structures::{call, text};
+use crate::structures::{Stored, call, text};
 
 pub enum Held {
     Lock(LockGuard),
-    Job(Job<Value>),
+    Job(Job<Stored>),
     Key(HeldKey),
 }
 
@@ -45,7 +44,7 @@ impl Claim {
     pub fn output(held: Held, client: KeepOpen) -> Output {
         let (token, job, attempt) = match &held {
             Held::Lock(guard) => (guard.token(), String::new(), 0),
-            Held::Job(job) => (job.token(), Value::to_string(job), job.attempt()),
+            Held::Job(job) => (job.token(), job.get().to_string(), job.attempt()),
             Held::Key(key) => (key.token(), String::new(), 0),
         };
         let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
@@ -82,7 +81,7 @@ impl Claim {
     fn finish(&self) -> Result<Call, Failure> {
         Ok(match self.state()?.take().ok_or_else(has_ended)? {
             (Held::Lock(guard), client) => call(&client, guard.release(), text),
-            (Held::Job(job), client) => call(&client, job.done(), text).of_command("done"),
+            (Held::Job(job), client) => call(&client, job.done(), text),
             (Held::Key(key), client) => call(&client, key.release(), text),
         })
     }

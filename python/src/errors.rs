@@ -1,6 +1,6 @@
 //! Converts the errors of the library to the exceptions in `kontiki_raft.errors`.
 
-use kontiki::{Error, RequestError, shared};
+use kontiki::{CloseError, Error, RequestError, shared};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::PyDict;
@@ -8,15 +8,21 @@ use pyo3::types::PyDict;
 /// An error that can be created without the GIL.
 #[derive(Clone)]
 pub struct Failure {
-    pub kind: String,
-    pub message: String,
-    /// The map, the key and the current version of a failed condition.
-    conflict: Option<Box<(String, String, Option<u64>)>>,
+    kind: String,
+    message: String,
+    details: Option<Box<Details>>,
+}
+
+/// The further attributes of an exception.
+#[derive(Clone)]
+enum Details {
+    Conflict { map: String, key: String, version: Option<u64> },
+    Close(CloseError),
 }
 
 impl Failure {
     pub fn new(kind: &str, message: impl ToString) -> Failure {
-        Failure { kind: kind.to_string(), message: message.to_string(), conflict: None }
+        Failure { kind: kind.to_string(), message: message.to_string(), details: None }
     }
 }
 
@@ -30,6 +36,13 @@ impl From<Error> for Failure {
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Failure {
         Failure::new(serde_json::json!(error)["kind"].as_str().unwrap_or_default(), error)
+    }
+}
+
+impl From<CloseError> for Failure {
+    fn from(error: CloseError) -> Failure {
+        let failure = Failure::new("close", &error);
+        Failure { details: Some(Box::new(Details::Close(error))), ..failure }
     }
 }
 
@@ -50,9 +63,10 @@ impl From<shared::Error> for Failure {
             shared::Error::Limit(_) => Failure::new("too_large", error),
             shared::Error::NoTicks => Failure::new("refused", error),
             shared::Error::Conflict { ref map, ref key, version, .. } => {
-                let conflict = Some(Box::new((map.clone(), key.clone(), version)));
-                Failure { conflict, ..Failure::new("conflict", &error) }
+                let details = Details::Conflict { map: map.clone(), key: key.clone(), version };
+                Failure { details: Some(Box::new(details)), ..Failure::new("conflict", &error) }
             }
+            shared::Error::Unread(error) => error.into(),
             _ => Failure::new("invalid", error),
         }
     }
@@ -73,17 +87,25 @@ pub fn classes(py: Python<'_>) -> PyResult<&Bound<'_, PyDict>> {
 /// This must run no Python code. During the exit, the interpreter can end a daemon thread in any
 /// such code, and unwinding through Rust crashes the process.
 impl From<Failure> for PyErr {
-    fn from(Failure { kind, message, conflict }: Failure) -> PyErr {
+    fn from(Failure { kind, message, details }: Failure) -> PyErr {
         let exception = |py: Python<'_>| {
             let classes = classes(py)?;
             let class =
                 classes.get_item(&kind)?.map_or_else(|| classes.as_any().get_item(""), Ok)?;
             let exception = class.call1((message,))?;
             exception.setattr("kind", &kind)?;
-            if let Some((map, key, version)) = conflict.as_deref() {
-                exception.setattr("map", map)?;
-                exception.setattr("key", key)?;
-                exception.setattr("version", version)?;
+            match details.as_deref() {
+                Some(Details::Conflict { map, key, version }) => {
+                    exception.setattr("map", map)?;
+                    exception.setattr("key", key)?;
+                    exception.setattr("version", version)?;
+                }
+                Some(Details::Close(error)) => {
+                    exception.setattr("failed", error.failed)?;
+                    exception.setattr("unknown", error.unknown)?;
+                    exception.setattr("reason", &error.reason)?;
+                }
+                None => {}
             }
             Ok(PyErr::from_value(exception))
         };

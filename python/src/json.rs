@@ -8,17 +8,25 @@ use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 
 /// serde_json reads at most 128 levels.
 const MAX_DEPTH: usize = 100;
+/// A reader in Rust would give such keys a special meaning.
+const RESERVED_PREFIX: &str = "$serde_json::private::";
 
 /// Encodes a command, a query or a reply. Tuples become lists. Errors call the value `name`.
 #[pyfunction]
 pub fn encode(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
-    Writer { out: Vec::new(), containers: None }.finish(value, name)
+    Writer::default().finish(value, name)
+}
+
+/// Encodes a value of a structure. Its integers can have 128 bits, as in Rust, and its keys are sorted.
+#[pyfunction]
+pub fn encode_stored(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
+    Writer { is_stored: true, ..Writer::default() }.finish(value, name)
 }
 
 /// Encodes a state. It must contain no tuple, and no list or dict twice.
 #[pyfunction]
 pub fn encode_state(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
-    Writer { out: Vec::new(), containers: Some(HashSet::new()) }.finish(value, name)
+    Writer { containers: Some(HashSet::new()), ..Writer::default() }.finish(value, name)
 }
 
 /// Encodes a call as a list with the name of the method, its arguments, and its keyword arguments.
@@ -27,7 +35,7 @@ pub fn encode_call(
     args: &Bound<'_, PyAny>,
     kwargs: &Bound<'_, PyAny>,
 ) -> PyResult<String> {
-    let mut writer = Writer { out: Vec::with_capacity(128), containers: None };
+    let mut writer = Writer { out: Vec::with_capacity(128), ..Writer::default() };
     writer.out.push(b'[');
     serde_json::to_writer(&mut writer.out, method).expect("a vector accepts any text");
     for (value, name) in [(args, "args"), (kwargs, "kwargs")] {
@@ -38,10 +46,12 @@ pub fn encode_call(
     Ok(writer.into_text())
 }
 
+#[derive(Default)]
 struct Writer {
     out: Vec<u8>,
     /// The addresses of the lists and dicts so far, if the value is a state.
     containers: Option<HashSet<usize>>,
+    is_stored: bool,
 }
 
 struct Refusal {
@@ -82,9 +92,7 @@ impl Writer {
         if let Ok(text) = value.cast_exact::<PyString>() {
             self.write_text(text)
         } else if value.is_exact_instance_of::<PyInt>() {
-            let number = value.extract::<i64>().map(|it| it.to_string());
-            let number = number.or_else(|_| value.extract::<u64>().map(|it| it.to_string()));
-            self.push(&number.map_err(|_| Refusal::new("has more than 64 bits"))?)
+            self.write_integer(value)
         } else if let Ok(number) = value.cast_exact::<PyFloat>() {
             let number = serde_json::Number::from_f64(number.value());
             self.push(&number.ok_or_else(|| Refusal::new("is not finite"))?.to_string())
@@ -117,8 +125,27 @@ impl Writer {
         }
     }
 
+    fn write_integer(&mut self, value: &Bound<'_, PyAny>) -> Result<(), Refusal> {
+        fn digits<T: for<'a, 'py> FromPyObject<'a, 'py> + ToString>(
+            value: &Bound<'_, PyAny>,
+        ) -> Option<String> {
+            value.extract::<T>().ok().map(|it| it.to_string())
+        }
+        let short = digits::<i64>(value).or_else(|| digits::<u64>(value));
+        let (number, bits) = match self.is_stored {
+            true => {
+                (short.or_else(|| digits::<i128>(value)).or_else(|| digits::<u128>(value)), 128)
+            }
+            false => (short, 64),
+        };
+        self.push(&number.ok_or_else(|| Refusal::new(format!("has more than {bits} bits")))?)
+    }
+
     fn write_text(&mut self, text: &Bound<'_, PyString>) -> Result<(), Refusal> {
         let text = text.to_str().map_err(|_| Refusal::new("contains a lone surrogate"))?;
+        if self.is_stored && text.starts_with(RESERVED_PREFIX) {
+            return Err(Refusal::new(format!("starts with {RESERVED_PREFIX}, which is reserved")));
+        }
         serde_json::to_writer(&mut self.out, text).map_err(|error| Refusal::new(error.to_string()))
     }
 
@@ -135,10 +162,23 @@ impl Writer {
         self.push("]")
     }
 
-    /// Keeps the order of the keys, because programs can see it.
+    /// Except in a stored value, keeps the order of the keys, because programs can see it.
     fn write_dict(&mut self, dict: &Bound<'_, PyDict>, depth: usize) -> Result<(), Refusal> {
+        if !self.is_stored {
+            return self.write_items(dict.iter(), depth);
+        }
+        let mut items = Vec::from_iter(dict.iter());
+        items.sort_by(|(first, _), (second, _)| text_of(first).cmp(&text_of(second)));
+        self.write_items(items.into_iter(), depth)
+    }
+
+    fn write_items<'py>(
+        &mut self,
+        items: impl Iterator<Item = (Bound<'py, PyAny>, Bound<'py, PyAny>)>,
+        depth: usize,
+    ) -> Result<(), Refusal> {
         self.push("{")?;
-        for (position, (key, item)) in dict.iter().enumerate() {
+        for (position, (key, item)) in items.enumerate() {
             let Ok(key) = key.cast_exact::<PyString>() else {
                 return Err(Refusal::new(format!("has a key of the type {}", type_name(&key))));
             };
@@ -149,6 +189,10 @@ impl Writer {
         }
         self.push("}")
     }
+}
+
+fn text_of<'a>(key: &'a Bound<'_, PyAny>) -> Option<&'a str> {
+    key.cast_exact::<PyString>().ok()?.to_str().ok()
 }
 
 fn type_name(value: &Bound<'_, PyAny>) -> String {

@@ -8,6 +8,7 @@ mod call;
 mod claim;
 mod config;
 mod errors;
+mod exit;
 mod json;
 mod machine;
 mod method;
@@ -17,7 +18,6 @@ mod process;
 mod remote;
 mod signatures;
 mod structures;
-mod unread;
 
 #[pyo3::pymodule]
 mod _native {
@@ -30,23 +30,24 @@ mod _native {
     #[pymodule_export]
     use crate::config::{Config, Events};
     #[pymodule_export]
-    use crate::json::{encode, encode_state};
+    use crate::exit::{begin_exit, exit_if_writes_failed};
+    #[pymodule_export]
+    use crate::json::{encode, encode_state, encode_stored};
     #[pymodule_export]
     use crate::method::Method;
     #[pymodule_export]
-    use crate::node::Node;
+    use crate::node::{Node, stop_all};
     #[pymodule_export]
-    use crate::notices::{begin_exit, interrupt_lines, set_log_level, take_lines, take_tokens};
+    use crate::notices::{end_lines, set_log_level, take_lines, take_tokens};
     #[pymodule_export]
     use crate::remote::{Remote, close_remotes};
     #[pymodule_export]
     use crate::structures::Structures;
-    #[pymodule_export]
-    use crate::unread::check_unread;
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         crate::process::follow_forks()?;
+        crate::exit::register()?;
         crate::errors::classes(module.py()).map(drop)
     }
 }

@@ -1,9 +1,8 @@
 //! Nodes and requests.
 
-use std::time::Duration;
-
+use kontiki::bindings::{self, END_LIMIT};
 use kontiki::shared::Shared;
-use kontiki::{Client, Pending, RaftNode, RequestError, StateMachine, Status};
+use kontiki::{Pending, RaftNode, RequestError, Status};
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
@@ -31,16 +30,7 @@ pub struct Request {
 }
 
 impl Request {
-    pub fn send(
-        self,
-        send: impl FnOnce(kontiki::Request) -> Result<Call, Failure>,
-    ) -> Result<Call, Failure> {
-        let is_read = matches!(self.kind.as_str(), "query" | "local" | "lookup");
-        let call = send(self.build()?)?;
-        Ok(if is_read { call } else { call.of_command("client_request") })
-    }
-
-    fn build(self) -> Result<kontiki::Request, Failure> {
+    pub fn build(self) -> Result<kontiki::Request, Failure> {
         use kontiki::Request as Built;
         let Request { kind, text, id, timeout, after_commands, is_urgent } = self;
         let value = || serde_json::from_str::<Value>(&text);
@@ -86,27 +76,22 @@ pub fn call(pending: Result<Pending, RequestError>) -> Result<Call, Failure> {
     }))
 }
 
+/// The value of the entry is a string with its JSON, so that its numbers stay exact.
 pub fn status_json(status: Status) -> Value {
     let mut json = json!(status);
     json["entry"] = json!(
-        status.entry.map(|it| json!({"index": it.index, "term": it.term, "value": it.value()}))
+        status.entry.map(|it| json!({"index": it.index, "term": it.term, "json": it.json()}))
     );
     json
 }
 
 #[pyclass(frozen)]
-pub struct Node(Local<RaftNode>, Machine);
+pub struct Node(Local<RaftNode>);
 
 impl Node {
     pub fn node(&self) -> Result<&RaftNode, Failure> {
         self.0.get()
     }
-}
-
-enum Machine {
-    Class,
-    Shared,
-    NewestValue,
 }
 
 /// The node waits for its state machine, which may wait for the GIL.
@@ -130,21 +115,20 @@ impl Node {
         is_shared: bool,
     ) -> Result<Node, Failure> {
         let config = config.0.clone();
-        let (config, machine) = match factory {
+        let config = match factory {
             // The main thread of the node must never wait for the GIL.
             Some(factory) => {
                 let config = config.with(json!({"inline_apply_ms": 0}))?;
                 let class = move |_: &str| PythonClass::new(&factory);
-                let config = match is_shared {
+                match is_shared {
                     true => config.state_machine(move |name| class(name).map(Shared::with)),
                     false => config.state_machine(class),
-                };
-                (config, Machine::Class)
+                }
             }
-            None if is_shared => (config.state_machine(|_| Shared::default()), Machine::Shared),
-            None => (config, Machine::NewestValue),
+            None if is_shared => config.state_machine(|_| Shared::default()),
+            None => config,
         };
-        Ok(Node(Local::new(py.detach(|| RaftNode::new(config, name))?), machine))
+        Ok(Node(Local::new(py.detach(|| RaftNode::new(config, name))?)))
     }
 
     fn start(&self, py: Python<'_>) -> Result<(), Failure> {
@@ -153,24 +137,12 @@ impl Node {
     }
 
     fn stop(&self, py: Python<'_>) -> Result<(), Failure> {
-        self.node().map(|node| py.detach(|| node.stop()))
+        let node = self.node()?;
+        Ok(py.detach(|| bindings::stop(node, END_LIMIT))?)
     }
 
     fn send(&self, request: Request) -> Result<Call, Failure> {
-        request.send(|request| call(self.node()?.client_request(request)))
-    }
-
-    /// Ends when the earlier commands have ended. Without any, it needs no other node.
-    fn flush(&self, seconds: f64) -> Result<Call, Failure> {
-        let (node, limit) = (self.node()?, duration(seconds)?);
-        match self.1 {
-            Machine::Class => Ok(flush::<PythonClass>(node, limit)),
-            Machine::Shared => Ok(flush::<Shared>(node, limit)),
-            Machine::NewestValue => {
-                let read = kontiki::Request::local(&()).after_commands().within(limit);
-                call(node.client_request(read))
-            }
-        }
+        call(self.node()?.client_request(request.build()?))
     }
 
     fn status(&self) -> Result<String, Failure> {
@@ -178,7 +150,9 @@ impl Node {
     }
 }
 
-fn flush<M: StateMachine>(node: &RaftNode, limit: Duration) -> Call {
-    let read = Client::<M>::new(node).within(limit).after_commands().local(|_| ());
-    Call::new(async move { Ok(read.await.map(|_| Output::Json("null".to_string()))?) })
+/// Stops the nodes at the exit. It leaves their failures to the log and the exit code.
+#[pyfunction]
+pub fn stop_all(py: Python<'_>, nodes: Vec<Py<Node>>) {
+    let nodes = Vec::from_iter(nodes.iter().filter_map(|it| it.get().node().ok().cloned()));
+    py.detach(|| bindings::stop_all(&nodes));
 }

@@ -1,6 +1,7 @@
 //! The two queues through which the threads of nodes reach Python without the GIL. Each has its own
 //! Python thread (`kontiki_raft._runtime`), so that a slow log handler delays no task.
 
+use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -32,7 +33,10 @@ static TOKENS: PerProcess<Queue<u64>> = PerProcess::new(unbounded);
 static LINES: PerProcess<Queue<Option<Line>>> = PerProcess::new(unbounded);
 /// The number of log lines since the queue was last emptied.
 static LINE_COUNT: PerProcess<AtomicUsize> = PerProcess::new(AtomicUsize::default);
-static IS_EXITING: PerProcess<AtomicBool> = PerProcess::new(AtomicBool::default);
+/// Whether the thread that logs has ended.
+static HAS_ENDED: PerProcess<AtomicBool> = PerProcess::new(AtomicBool::default);
+/// Whether an error was printed since then.
+static HAS_PRINTED: PerProcess<AtomicBool> = PerProcess::new(AtomicBool::default);
 
 struct Logger;
 
@@ -42,7 +46,12 @@ impl log::Log for Logger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        if let Some((_, number)) = LEVELS.iter().find(|(level, _)| *level == record.level())
+        if HAS_ENDED.get().load(Ordering::SeqCst) {
+            HAS_PRINTED.get().fetch_or(record.level() == Level::Error, Ordering::SeqCst);
+            if record.level() <= Level::Warn {
+                print(record.args());
+            }
+        } else if let Some((_, number)) = LEVELS.iter().find(|(level, _)| *level == record.level())
             && LINE_COUNT.get().fetch_add(1, Ordering::Relaxed) < MAX_LINES
         {
             let _ = LINES.get().0.send(Some((*number, record.args().to_string())));
@@ -60,18 +69,15 @@ pub fn set_log_level(lowest: i64) {
     log::set_max_level(level.map_or(LevelFilter::Off, |(level, _)| level.to_level_filter()));
 }
 
-/// Logs a warning that must not be lost during the exit.
-pub fn warn(text: &str) {
-    match IS_EXITING.get().load(Ordering::SeqCst) {
-        true => _ = io::stderr().write_all(format!("kontiki: {text}\n").as_bytes()),
-        false => log::warn!("{text}"),
-    }
+fn print(text: &dyn Display) {
+    let _ = io::stderr().write_all(format!("kontiki: {text}\n").as_bytes());
 }
 
-/// Sends later warnings to standard error, because `logging` is about to end.
-#[pyfunction]
-pub fn begin_exit() {
-    IS_EXITING.get().store(true, Ordering::SeqCst);
+/// Prints the reason for an exit code, unless the exit has just printed an error.
+pub fn explain_exit(text: &str) {
+    if !HAS_PRINTED.get().load(Ordering::SeqCst) {
+        print(&text);
+    }
 }
 
 pub fn wake_task(token: u64) {
@@ -99,8 +105,10 @@ pub fn take_lines(py: Python<'_>, seconds: f64) -> Result<Vec<Line>, Failure> {
     Ok(lines)
 }
 
-/// Lets `take_lines` return at once.
+/// Lets `take_lines` return at once. Later warnings go to standard error, because `logging` is about
+/// to end.
 #[pyfunction]
-pub fn interrupt_lines() {
+pub fn end_lines() {
+    HAS_ENDED.get().store(true, Ordering::SeqCst);
     let _ = LINES.get().0.send(None);
 }

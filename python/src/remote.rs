@@ -6,76 +6,37 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
-use std::{mem, thread};
 
-use kontiki::CloseError;
 use parking_lot::{Condvar, Mutex};
 use pyo3::prelude::*;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::call::{Call, Output};
 use crate::config::Config;
 use crate::errors::{Failure, duration};
 use crate::node::{Request, call, status_json};
-use crate::notices::{begin_exit, warn};
 use crate::process::{Local, PerProcess};
-use crate::unread::{Failures, check_unread};
-
-/// Time for which a dropped client, or one that is open at the exit, waits for its commands.
-const CLOSE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 struct Clients {
     /// The clients that have not ended, by their number. `None`: a thread is closing the client.
-    open: Mutex<BTreeMap<u64, Option<Client>>>,
+    open: Mutex<BTreeMap<u64, Option<kontiki::Remote>>>,
     has_ended: Condvar,
 }
 
 static CLIENTS: PerProcess<Clients> = PerProcess::new(Clients::default);
 
-#[derive(Clone)]
-struct Client {
-    remote: kontiki::Remote,
-    failures: Arc<Mutex<Failures>>,
-}
-
-impl Client {
-    /// The library counts the commands that fail during the close. It does not count earlier ones,
-    /// because `unread` still waits for them.
-    fn close(&self, limit: Duration) -> Result<(), CloseError> {
-        let take_failures = || {
-            check_unread();
-            let mut failures = self.failures.lock();
-            failures.is_closing = true;
-            mem::take(&mut failures.count)
-        };
-        let mut all = take_failures();
-        let counted = self.remote.close(limit).err().unwrap_or_default();
-        // These are among the counted ones, unless they have failed just before the close.
-        let unread = take_failures();
-        all.failed += counted.failed.max(unread.failed);
-        all.unknown += counted.unknown.max(unread.unknown);
-        let reason = [counted.reason, unread.reason].into_iter().find(|it| !it.is_empty());
-        all.reason = reason.unwrap_or(all.reason);
-        if all == CloseError::default() { Ok(()) } else { Err(all) }
-    }
-}
-
 /// Keeps a client open. Python objects have this and weak handles, so dropping them never blocks.
 #[derive(Clone, Default)]
-pub struct KeepOpen(Option<Arc<Local<Entry>>>);
-
-impl KeepOpen {
-    pub fn failures(&self) -> Option<Arc<Mutex<Failures>>> {
-        Some(Arc::clone(&self.0.as_ref()?.get().ok()?.failures))
-    }
+pub struct KeepOpen {
+    _entry: Option<Arc<Local<Entry>>>,
 }
 
 struct Entry {
     /// The key in `CLIENTS`.
     number: u64,
-    failures: Arc<Mutex<Failures>>,
 }
 
 impl Drop for Entry {
@@ -87,10 +48,10 @@ impl Drop for Entry {
 fn start_closing(number: u64) {
     let Clients { open, has_ended } = CLIENTS.get();
     let Some(client) = open.lock().get_mut(&number).and_then(Option::take) else { return };
+    // Dropping the only strong handle closes the client, and logs its failures.
+    let client = Arc::new(Mutex::new(Some(client)));
     let close = move || {
-        if let Err(error) = client.close(CLOSE_TIME) {
-            warn(&error.to_string());
-        }
+        drop(client.lock().take());
         open.lock().remove(&number);
         has_ended.notify_all();
     };
@@ -103,7 +64,6 @@ fn start_closing(number: u64) {
 #[pyfunction]
 pub fn close_remotes(py: Python<'_>) {
     py.detach(|| {
-        begin_exit();
         let Clients { open, has_ended } = CLIENTS.get();
         let numbers = Vec::from_iter(open.lock().keys().copied());
         numbers.iter().copied().for_each(start_closing);
@@ -119,23 +79,19 @@ fn limit(seconds: f64) -> Result<Duration, Failure> {
 
 #[pyclass(frozen)]
 pub struct Remote {
-    /// Has a weak handle.
-    client: Local<Client>,
+    /// A weak handle.
+    client: Local<kontiki::Remote>,
     pub keep_open: KeepOpen,
 }
 
 impl Remote {
     pub fn client(&self) -> Result<&kontiki::Remote, Failure> {
-        Ok(&self.client.get()?.remote)
-    }
-
-    pub fn request(&self, request: kontiki::Request) -> Result<Call, Failure> {
-        Ok(call(self.client()?.client_request(request))?.keeping(&self.keep_open))
+        self.client.get()
     }
 
     fn in_thread(
         &self,
-        function: impl FnOnce(Client) -> Result<Value, Failure> + Send + 'static,
+        function: impl FnOnce(kontiki::Remote) -> Result<Value, Failure> + Send + 'static,
     ) -> Result<Call, Failure> {
         let client = self.client.get()?.clone();
         let call = Call::in_thread(|| Ok(Output::Json(function(client)?.to_string())))?;
@@ -150,20 +106,20 @@ impl Remote {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let remote = py.detach(|| kontiki::Remote::connect(&config.0))?;
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        let weak = Client { remote: remote.weak(), failures: Arc::default() };
-        CLIENTS.get().open.lock().insert(number, Some(Client { remote, ..weak.clone() }));
-        let entry = Local::new(Entry { number, failures: Arc::clone(&weak.failures) });
-        Ok(Remote { client: Local::new(weak), keep_open: KeepOpen(Some(Arc::new(entry))) })
+        let client = Local::new(remote.weak());
+        CLIENTS.get().open.lock().insert(number, Some(remote));
+        let _entry = Some(Arc::new(Local::new(Entry { number })));
+        Ok(Remote { client, keep_open: KeepOpen { _entry } })
     }
 
     fn send(&self, request: Request) -> Result<Call, Failure> {
-        request.send(|request| self.request(request))
+        Ok(call(self.client()?.client_request(request.build()?))?.keeping(&self.keep_open))
     }
 
     /// The result has the status of each node, or `null` if it does not answer.
     fn statuses(&self) -> Result<Call, Failure> {
         self.in_thread(|client| {
-            let statuses = client.remote.statuses().into_iter();
+            let statuses = client.statuses().into_iter();
             Ok(statuses.map(|(name, it)| (name, it.ok().map(status_json))).collect())
         })
     }
@@ -178,15 +134,11 @@ impl Remote {
 
     fn ready(&self, seconds: f64) -> Result<Call, Failure> {
         let limit = limit(seconds)?;
-        self.in_thread(move |client| Ok(client.remote.wait_ready(limit).map(Value::from)?))
+        self.in_thread(move |client| Ok(client.wait_ready(limit).map(Value::from)?))
     }
 
-    /// The result is `null`, or the text and the fields of the error.
     fn close(&self, seconds: f64) -> Result<Call, Failure> {
         let limit = limit(seconds)?;
-        self.in_thread(move |client| {
-            let error = client.close(limit).err();
-            Ok(error.map(|it| json!([it.to_string(), it.failed, it.unknown, it.reason])).into())
-        })
+        self.in_thread(move |client| Ok(client.close(limit).map(Value::from)?))
     }
 }

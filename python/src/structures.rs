@@ -1,7 +1,12 @@
 //! Maps, counters, queues, locks and transactions.
 
+use std::collections::BTreeMap;
+
+use kontiki::bindings::earlier_commands;
 use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Structure, Versioned};
 use pyo3::prelude::*;
+use serde::Serialize;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::call::{Call, Output};
@@ -12,6 +17,8 @@ use crate::process::Local;
 use crate::remote::{KeepOpen, Remote};
 
 type Sent = Result<Call, Failure>;
+/// A value stays text. A `Value` would round wide integers, and need many times the memory.
+pub type Stored = Box<RawValue>;
 
 pub fn call<T: Send + 'static>(
     client: &KeepOpen,
@@ -21,21 +28,21 @@ pub fn call<T: Send + 'static>(
     Call::new(async move { Ok(output(operation.await?)) }).keeping(client)
 }
 
-pub fn text(value: impl Into<Value>) -> Output {
-    Output::Json(value.into().to_string())
+pub fn text(value: impl Serialize) -> Output {
+    Output::Json(serde_json::to_string(&value).expect("all keys of a result are texts"))
 }
 
-fn value(json: &str) -> Result<Value, Failure> {
+fn value(json: &str) -> Result<Stored, Failure> {
     Ok(serde_json::from_str(json)?)
 }
 
-fn versioned(found: Versioned<Value>) -> Value {
-    json!([found.value, found.version])
+fn versioned(found: Versioned<Stored>) -> (Stored, u64) {
+    (found.value, found.version)
 }
 
-fn changes(changes: Changes<Value>) -> Output {
+fn changes(changes: Changes<Stored>) -> Output {
     let changed = changes.changed.into_iter().map(|(key, found)| (key, versioned(found)));
-    text(json!([changes.version, changes.is_complete, Value::from_iter(changed), changes.removed]))
+    text((changes.version, changes.is_complete, BTreeMap::from_iter(changed), changes.removed))
 }
 
 fn owner(it: Owner) -> Value {
@@ -51,7 +58,7 @@ fn structure(it: Structure) -> Value {
     })
 }
 
-/// The fields of `_Step` in `kontiki_raft.transaction`.
+/// The fields of `_Step` in `kontiki_raft._step`.
 #[derive(FromPyObject)]
 struct Step {
     kind: String,
@@ -66,8 +73,9 @@ struct Step {
 pub struct Structures {
     client: Local<SharedClient>,
     keep_open: KeepOpen,
+    /// In seconds.
     #[pyo3(get)]
-    has_timeout: bool,
+    timeout: Option<f64>,
 }
 
 impl Structures {
@@ -75,7 +83,7 @@ impl Structures {
         self.client.get()
     }
 
-    fn map(&self, name: &str, ttl: Option<f64>) -> Result<Map<Value>, Failure> {
+    fn map(&self, name: &str, ttl: Option<f64>) -> Result<Map<Stored>, Failure> {
         let map = self.client()?.map(name);
         Ok(ttl.map(duration).transpose()?.map_or_else(|| map.clone(), |ttl| map.expiring(ttl)))
     }
@@ -88,13 +96,8 @@ impl Structures {
             .map_or_else(|| lock.clone(), |it| lock.publishing(&it)))
     }
 
-    fn read<T: Into<Value> + Send + 'static>(&self, operation: Operation<T>) -> Sent {
+    fn json<T: Serialize + Send + 'static>(&self, operation: Operation<T>) -> Sent {
         Ok(call(&self.keep_open, operation, text))
-    }
-
-    /// `method` names the command in a warning.
-    fn write<T: Into<Value> + Send + 'static>(&self, method: &str, write: Operation<T>) -> Sent {
-        Ok(self.read(write)?.of_command(method))
     }
 
     fn claim<T: Send + 'static>(&self, wait: Operation<T>, held: fn(T) -> Option<Held>) -> Sent {
@@ -138,16 +141,26 @@ impl Structures {
         if let Some(label) = label {
             client = client.label(label);
         }
-        Ok(Structures { client: Local::new(client), keep_open, has_timeout: timeout.is_some() })
+        Ok(Structures { client: Local::new(client), keep_open, timeout })
     }
 
     fn lease_time(&self) -> Result<Option<f64>, Failure> {
         Ok(self.client()?.lease_time().map(|it| it.as_secs_f64()))
     }
 
-    fn flush(&self, seconds: Option<f64>) -> Sent {
-        let (client, limit) = (self.client()?, seconds.map(duration).transpose()?);
-        self.read(limit.map_or_else(|| client.flush(), |it| client.within(it).flush()))
+    /// Returns the same client with another timeout.
+    fn within(&self, seconds: f64) -> Result<Structures, Failure> {
+        let client = Local::new(self.client()?.within(duration(seconds)?));
+        Ok(Structures { client, keep_open: self.keep_open.clone(), timeout: Some(seconds) })
+    }
+
+    fn flush(&self) -> Sent {
+        self.json(self.client()?.flush())
+    }
+
+    /// Like `flush`, but leaves the failures to a later call.
+    fn earlier_commands(&self) -> Sent {
+        self.json(earlier_commands(self.client()?))
     }
 
     fn list(&self) -> Sent {
@@ -160,7 +173,7 @@ impl Structures {
     }
 
     fn put(&self, name: &str, key: &str, json: &str, ttl: Option<f64>) -> Sent {
-        self.write("put", self.map(name, ttl)?.put(key, &value(json)?))
+        self.json(self.map(name, ttl)?.put(key, &value(json)?))
     }
 
     fn compare_and_set(
@@ -172,13 +185,13 @@ impl Structures {
         ttl: Option<f64>,
     ) -> Sent {
         let write = self.map(name, ttl)?.compare_and_set(key, version, &value(json)?);
-        self.write("compare_and_set", write)
+        self.json(write)
     }
 
     fn remove(&self, name: &str, key: &str, version: Option<u64>) -> Sent {
         let map = self.map(name, None)?;
         let write = version.map_or_else(|| map.remove(key), |it| map.compare_and_remove(key, it));
-        self.write("remove", write)
+        self.json(write)
     }
 
     fn hold(&self, name: &str, key: &str, json: &str) -> Sent {
@@ -186,7 +199,7 @@ impl Structures {
     }
 
     fn count_keys(&self, name: &str, prefix: &str) -> Sent {
-        self.read(self.map(name, None)?.prefix(prefix).len())
+        self.json(self.map(name, None)?.prefix(prefix).len())
     }
 
     fn changes_since(&self, name: &str, prefix: &str, version: u64) -> Sent {
@@ -199,28 +212,28 @@ impl Structures {
     }
 
     fn add(&self, name: &str, amount: i64) -> Sent {
-        self.write("add", self.client()?.counter(name).add(amount))
+        self.json(self.client()?.counter(name).add(amount))
     }
 
     fn set(&self, name: &str, number: i64) -> Sent {
-        self.write("set", self.client()?.counter(name).set(number))
+        self.json(self.client()?.counter(name).set(number))
     }
 
     fn count(&self, name: &str) -> Sent {
-        self.read(self.client()?.counter(name).get())
+        self.json(self.client()?.counter(name).get())
     }
 
     fn push(&self, name: &str, json: &str) -> Sent {
-        self.write("push", self.client()?.queue(name).push(&value(json)?))
+        self.json(self.client()?.queue(name).push(&value(json)?))
     }
 
     fn push_after(&self, name: &str, seconds: f64, json: &str) -> Sent {
         let push = self.client()?.queue(name).push_after(duration(seconds)?, &value(json)?);
-        self.write("push_after", push)
+        self.json(push)
     }
 
     fn waiting(&self, name: &str) -> Sent {
-        self.read(self.client()?.queue::<Value>(name).waiting())
+        self.json(self.client()?.queue::<Value>(name).waiting())
     }
 
     fn take(&self, name: &str, attempts: Option<u32>) -> Sent {
@@ -236,11 +249,11 @@ impl Structures {
     }
 
     fn retry(&self, name: &str, id: u64) -> Sent {
-        self.write("retry", self.client()?.queue::<Value>(name).retry(id))
+        self.json(self.client()?.queue::<Value>(name).retry(id))
     }
 
     fn discard(&self, name: &str, id: u64) -> Sent {
-        self.write("discard", self.client()?.queue::<Value>(name).discard(id))
+        self.json(self.client()?.queue::<Value>(name).discard(id))
     }
 
     fn acquire(&self, name: &str, published: Option<&str>) -> Sent {
@@ -256,7 +269,7 @@ impl Structures {
     }
 
     fn break_lock(&self, name: &str, token: u64) -> Sent {
-        self.write("break_lock", self.lock(name, None)?.break_lock(token))
+        self.json(self.lock(name, None)?.break_lock(token))
     }
 
     /// Sends a transaction. Each claim has a flag that finishes its job.
@@ -280,7 +293,6 @@ impl Structures {
                 _ => return Err(Failure::new("invalid", format!("unknown kind of step: {kind}"))),
             };
         }
-        let commit = call(&self.keep_open, all.commit(), |it| text(json!([it.versions, it.sums])));
-        Ok(commit.of_command("commit"))
+        Ok(call(&self.keep_open, all.commit(), |it| text((it.versions, it.sums))))
     }
 }

@@ -73,3 +73,9 @@ def test_a_call_that_nobody_waits_for_fails_the_end_of_the_test(tmp_path):
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", tmp_path]
     result = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
     assert result.returncode == 1 and "after Users.add" in result.stdout, result.stdout
+
+
+def test_a_project_may_also_name_the_plugin(tmp_path):
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["kontiki_raft.testing"]')
+    (tmp_path / "test_it.py").write_text("def test_it(replicated): assert callable(replicated)")
+    subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)

@@ -1,6 +1,8 @@
 """Habits of other libraries, and results that nobody reads."""
 
+import asyncio
 import contextlib
+import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,6 +18,7 @@ from kontiki_raft import (
     RaftNode,
     Refused,
     Remote,
+    RequestError,
     SharedClient,
     command,
 )
@@ -58,26 +61,139 @@ def test_try_acquire_as_a_condition_is_true_only_with_the_lock(cluster):
         lambda shared: shared.map("keys").hold("work", 1),
     ],
 )
-def test_a_claim_that_nobody_waits_for_warns_and_ends(cluster, claim):
+def test_a_claim_that_nobody_waits_for_warns_and_blocks_nobody(cluster, claim):
     shared = SharedClient(cluster)
+    pending = claim(shared)
+    assert shared.list().wait() == []
     with pytest.warns(RuntimeWarning, match="nobody has waited for .* 'work'") as caught:
-        claim(shared)
+        del pending
     assert caught[0].filename == __file__
-    eventually(lambda: shared.list().wait() == [])
 
 
-def test_a_pending_is_true_and_warns_only_if_nobody_waits_for_this_condition(node):
-    shared = SharedClient(node)
-    with warnings.catch_warnings(record=True) as caught, shared.lock("work") as guard:
-        warnings.simplefilter("always")
-        waiting, writing = shared.lock("work").acquire(), shared.map("m").remove("k")
-        assert waiting and writing
-        guard.release()
-        waiting.wait(), writing.wait()
-        del waiting, writing
-    assert caught == []
-    with pytest.warns(RuntimeWarning, match="used as a condition"):
-        bool(shared.map("m").compare_and_set("k", 7, 1))
+def acquire_as_statement(lock):
+    lock.acquire()
+
+
+def acquire_as_condition(lock):
+    if not lock.acquire():
+        raise AssertionError
+
+
+def acquire_in_a_wrapper(lock):
+    (lambda: lock.acquire() if lock else None)()
+
+
+ACQUIRES = pytest.mark.parametrize(
+    "acquire", [acquire_as_statement, acquire_as_condition, acquire_in_a_wrapper]
+)
+
+
+@ACQUIRES
+def test_acquire_without_wait_blocks_until_it_has_the_lock(cluster, acquire):
+    shared = SharedClient(cluster)
+    lock = shared.lock("work")
+
+    def work():
+        acquire(lock)
+        was_excluded = not guard.is_held()
+        lock.release()
+        return was_excluded
+
+    with ThreadPoolExecutor() as pool:
+        with shared.lock("work") as guard:
+            worker = pool.submit(work)
+            eventually(lambda: worker.done() or shared.list().wait()[0].waiter_count)
+        assert worker.result()
+
+
+@ACQUIRES
+def test_acquire_without_wait_raises_if_it_cannot_have_the_lock(node, acquire):
+    async def in_event_loop():
+        acquire(SharedClient(node).lock("work"))
+
+    with pytest.raises(RuntimeError, match="await it"):
+        asyncio.run(in_event_loop())
+    with SharedClient(node).lock("work"), pytest.raises(TimeoutError):
+        acquire(SharedClient(node, timeout=0.1).lock("work"))
+    node.stop()
+    with pytest.raises(RequestError, match="stopped"):
+        acquire(SharedClient(node).lock("work"))
+
+
+def test_hold_as_a_statement_holds_the_key(cluster):
+    keys = SharedClient(cluster).map("keys")
+    keys.hold("key", 1)
+    assert keys.copy() == {"key": 1}
+
+
+def test_a_wait_without_time_receives_only_a_free_lock_or_a_ready_job(cluster):
+    shared = SharedClient(cluster)
+    with shared.lock("work").acquire().wait(0), pytest.raises(TimeoutError):
+        shared.lock("work").acquire().wait(0)
+    shared.queue("jobs").push(1)
+    shared.queue("jobs").take().wait(0).done().wait()
+    with pytest.raises(TimeoutError):
+        shared.queue("jobs").take().wait(0)
+    assert shared.list().wait() == []
+
+
+def test_a_wait_without_time_raises_timeout_error_in_an_outage(config):
+    with pytest.raises(TimeoutError):
+        SharedClient(Remote(config)).lock("work").acquire().wait(0)
+
+
+def test_a_pending_in_a_condition_stands_for_its_result(cluster):
+    shared = SharedClient(cluster)
+    seats = shared.map("seats")
+    assert seats.compare_and_set("1a", None, "ann")
+    assert not seats.compare_and_set("1a", None, "bob")
+    assert shared.counter("sold").add() == 1 and shared.counter("sold").get() != 2
+
+    async def book():
+        pending = seats.compare_and_set("1a", None, "eve")
+        with pytest.raises(RuntimeError, match="await it"):
+            bool(pending)
+        assert await asyncio.gather(pending, pending) == [None, None] and not pending
+
+    asyncio.run(book())
+
+
+def test_a_client_reads_its_own_writes(cluster):
+    for number in range(200):
+        SharedClient(cluster).map("map").put("key", number)
+        assert SharedClient(cluster).map("map")["key"] == number
+        Client(cluster, Stock).add("nails")
+        assert Client(cluster, Stock).everything().wait() == {"nails": number + 1}
+
+
+def test_flush_and_the_end_of_with_raise_a_refusal_once(cluster):
+    shared = SharedClient(cluster)
+    shared.map("seats").compare_and_set("1a", 7, "ann")
+    with pytest.raises(TimeoutError):  # leaving a queue does not swallow the failure
+        shared.queue("jobs").take().wait(0)
+    with pytest.raises(CloseError, match="another version") as raised:
+        shared.flush().wait()
+    assert (raised.value.failed, raised.value.unknown) == (1, 0)
+    with pytest.raises(CloseError, match="raised KeyError") as raised, cluster:
+        guard = shared.lock("work").acquire().wait()
+        Client(cluster, Stock).take("nails")
+    assert raised.value.failed == 1 and not guard.is_held()
+
+
+def test_a_daemon_thread_can_catch_the_end_of_its_loop(node):
+    caught = []
+
+    def watch():
+        try:
+            for _ in SharedClient(node).map("map").watch():
+                node.stop()
+        except RequestError as error:
+            caught.append(error.kind)
+
+    thread = threading.Thread(target=watch, daemon=True)
+    thread.start()
+    thread.join()
+    assert caught == ["stopped"]
 
 
 def test_a_transaction_without_commit_warns(node):
@@ -140,8 +256,41 @@ def test_close_counts_a_failure_that_was_logged_earlier(config, node, caplog):
 
 @CLUSTERS
 def test_the_exit_reports_an_exception_that_nobody_has_read(spawn, source):
-    errors = spawn(PRELUDE + "stock.take('nails')", source).communicate(timeout=60)[1]
-    assert "the call take, which has failed" in errors
+    child = spawn(PRELUDE + "stock.take('nails')", source)
+    errors = child.communicate(timeout=60)[1]
+    assert child.returncode == 120 and "the call take, which has failed" in errors
+
+
+ENDS = {
+    "kept = stock.take('nails'); stock.everything().wait()": 120,
+    "stock.take('nails'); 1 / 0": 1,
+    "try: stock.take('nails').wait()\nexcept KeyError: pass": 0,
+    "stock.take('nails')\ntry: cluster.__exit__(None)\nexcept Exception: pass": 0,
+}
+
+
+@CLUSTERS
+@pytest.mark.parametrize("end", ENDS)
+def test_the_exit_code_shows_a_failure_that_no_call_has_raised(spawn, source, end):
+    child = spawn(PRELUDE + end, source)
+    errors = child.communicate(timeout=60)[1]
+    assert child.returncode == ENDS[end], errors
+
+
+@CLUSTERS
+@pytest.mark.parametrize("end", ["", "with cluster: pass\ntime.sleep(0.5)"])
+def test_a_daemon_thread_ends_without_a_traceback(spawn, source, end):
+    program = """
+import threading, time
+started = threading.Event()
+def watch():
+    for changes in SharedClient(cluster).map("map").watch():
+        started.set()
+threading.Thread(target=watch, daemon=True).start()
+started.wait()
+"""
+    child = spawn(PRELUDE + program + end, source)
+    assert (child.communicate(timeout=60)[1], child.returncode) == ("", 0)
 
 
 @pytest.mark.parametrize(
@@ -189,6 +338,8 @@ def test_a_block_returns_a_job_whose_transaction_has_failed(cluster, waits):
         if waits:
             pending.wait()
     assert queue.take().wait().attempt == 2
+    with contextlib.suppress(Conflict):
+        pending.wait()
 
 
 def test_a_request_id_warns_of_a_second_command(node):

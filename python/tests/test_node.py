@@ -5,6 +5,7 @@ import pytest
 from support import NAMES, eventually, free_ports
 
 from kontiki_raft import (
+    CloseError,
     Config,
     ConfigError,
     NotFound,
@@ -47,7 +48,8 @@ def test_a_node_from_a_dict_runs_only_inside_with():
 def test_errors_name_their_cause():
     with pytest.raises(ConfigError, match="did you mean heartbeat_ms"):
         Config.local(NAMES).replace(hartbeat_ms=10)
-    with RaftNode(Config.local(NAMES), "node0") as alone:
+    alone = RaftNode(Config.local(NAMES), "node0")
+    with pytest.raises(CloseError, match="waiting for node1, node2"), alone:
         with pytest.raises(Unavailable):
             alone.client_request(Request.query().within(0.05)).wait()
         with pytest.raises(TimeoutError):

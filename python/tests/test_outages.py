@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from support import NAMES, eventually
 
-from kontiki_raft import Config, Lost, RequestError, Shared, SharedClient, Unavailable
+from kontiki_raft import CloseError, Config, Lost, RequestError, Shared, SharedClient, Unavailable
 
 
 @pytest.fixture
@@ -108,6 +108,8 @@ def test_a_log_handler_that_blocks_delays_no_task(nodes, caplog):
     try:
         shared.queue("jobs").push("x" * 300_000)
         assert has_blocked.wait(40)
+        with pytest.raises(CloseError):
+            shared.flush().wait()
         asyncio.run(wait_for_the_loss(guard))
     finally:
         may_continue.set()

@@ -158,7 +158,7 @@ def test_the_exit_waits_for_the_commands_of_a_node(cluster_file, spawn, state):
     machine = {"Stock": Stock, "Shared": Shared, "None": None}[state]
     with RaftNode(cluster_file, "node0", machine) as node, RaftNode(cluster_file, "node1", machine):
         errors = spawn(MEMBER, cluster_file, state, SENDERS[state], 100).communicate(timeout=60)[1]
-        assert "gives up" not in errors
+        assert "given up" not in errors
         read = {
             "Stock": lambda: Client(node).add("nails", 0).wait(),
             "Shared": lambda: SharedClient(node).counter("nails").get().wait(),
@@ -168,8 +168,8 @@ def test_the_exit_waits_for_the_commands_of_a_node(cluster_file, spawn, state):
 
 
 @pytest.mark.parametrize("state", SENDERS)
-def test_a_node_without_a_majority_warns_at_the_exit_if_it_has_commands(cluster_file, spawn, state):
+def test_a_node_without_a_majority_fails_at_the_exit_if_it_has_commands(cluster_file, spawn, state):
     for count in [0, 1]:
         child = spawn(MEMBER, cluster_file, state, SENDERS[state], count)
         errors = child.communicate(timeout=60)[1]
-        assert (child.returncode, errors.count("gives up")) == (0, count), errors
+        assert (child.returncode, errors.count("given up")) == (120 * count, count), errors

@@ -171,22 +171,23 @@ def test_a_failed_close_does_not_hide_the_exception_of_the_block(address, caplog
     assert "1 not committed" in caplog.text
 
 
-@pytest.mark.parametrize(
-    "hold",
-    [
-        lambda remote: remote,
-        lambda remote: SharedClient(remote).queue("jobs"),
-        lambda remote: SharedClient(remote).queue("jobs").waiting(),
-    ],
-)
-def test_dropping_a_client_does_not_block_and_logs_what_it_gives_up(address, caplog, hold):
-    remote = Remote([address])
-    remote.client_request(1)
-    last_user = hold(remote)
-    started_at = time.monotonic()
-    del remote, last_user
-    assert time.monotonic() - started_at < 2.5
-    eventually(lambda: address in caplog.text)
+@pytest.mark.parametrize("hold", ["remote", "queue(remote)", "queue(remote).waiting()"])
+def test_dropping_a_client_does_not_block_and_logs_what_it_gives_up(address, spawn, hold):
+    program = f"""
+from kontiki_raft import SharedClient
+queue = lambda remote: SharedClient(remote).queue("jobs")
+remote = connect()
+remote.client_request(1)
+last_user = {hold}
+started_at = time.monotonic()
+del remote, last_user
+print(time.monotonic() - started_at)
+input()
+"""
+    child = spawn(PRELUDE + program, address)
+    assert float(child.stdout.readline()) < 2.5
+    assert address in child.stderr.readline()
+    assert "exit code 120" in child.communicate("\n", timeout=60)[1] and child.returncode == 120
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="counts descriptors in /proc")
@@ -274,7 +275,7 @@ push(kept)
         assert SharedClient(node).queue("jobs").waiting().wait() == 10
 
 
-def test_the_exit_releases_claims_unless_a_daemon_thread_was_using_them(shared, run):
+def test_the_exit_releases_claims_even_if_a_daemon_thread_has_them(shared, run):
     shared.queue("jobs").push(1).wait()
     hold = "kept = open_shared(); kept.lock('work').acquire().wait()\n"
     assert run(hold + "job = kept.queue('jobs').take().wait()") == (0, "")
@@ -287,14 +288,24 @@ guard = open_shared().lock("work").acquire().wait()
 threading.Thread(target=work, args=[guard], daemon=True).start()
 """
     assert run(work) == (0, "")
-    assert shared.lock("work").owner().wait() is not None
+    assert shared.lock("work").owner().wait() is None
 
 
 def test_the_exit_warns_once_for_each_client_that_gives_up_and_waits_for_all_at_once(run):
     started_at = time.monotonic()
     code, errors = run("kept = [open_shared() for _ in range(9)]; [*map(push, kept)]; kept.pop()")
-    assert (code, errors.count("10 not committed"), len(errors.splitlines())) == (0, 9, 9), errors
+    assert (code, errors.count("10 not committed"), len(errors.splitlines())) == (120, 9, 9), errors
     assert time.monotonic() - started_at < 20
+
+
+def test_a_child_of_multiprocessing_fails_if_it_gives_up_jobs(run):
+    code, errors = run(IN_A_CHILD.format("push(kept)") + "sys.exit(child.exitcode)")
+    assert code == 120 and "10 not committed" in errors
+
+
+def test_the_timeout_of_a_client_ends_a_write(address):
+    with pytest.raises(Unavailable):
+        SharedClient(Remote([address]), timeout=0.1).map("map").put("key", 1).wait()
 
 
 def test_a_forked_child_neither_waits_for_the_client_of_its_parent_nor_closes_it(address, spawn):

@@ -3,6 +3,7 @@
 import functools
 import inspect
 import itertools
+import sys
 
 import pytest
 from support import NAMES, eventually
@@ -152,3 +153,14 @@ def test_a_decorator_may_supply_arguments():
 
     with RaftNode(Config.local(["a"]), "a", Decorated) as node:
         assert [Client(node).pay(2).wait(), Client(node).double(2).wait()] == [3, 4]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="older ones evaluate annotations at once")
+def test_an_annotation_may_name_a_class_that_only_type_checkers_import():
+    class Prices(Replicated):
+        @command
+        def set(self, price: Decimal, timeout: float) -> Decimal:  # noqa: F821
+            return price
+
+    with RaftNode(Config.local(["a"]), "a", Prices) as node:
+        assert Client(node).set(3, timeout=1).wait() == 3
