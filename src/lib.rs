@@ -221,7 +221,7 @@ pub use runtime::typed_client::{Client, Endpoint, PendingReply};
 pub use storage::{inspect, inspect_summary};
 pub use types::membership::address::NodeAddress;
 
-/// What the Python package needs beyond the public API. It can change in any release.
+/// Functions for the Python package, beyond the public API. They can change in any release.
 #[doc(hidden)]
 pub mod bindings {
     use std::time::Duration;

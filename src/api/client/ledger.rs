@@ -52,7 +52,7 @@ fn err_in(json: &[u8]) -> Option<String> {
     Some(format!("the state machine has refused it: {}", excerpt(&String::from_utf8_lossy(error))))
 }
 
-/// What the end of a client does with a command.
+/// The treatment of a command at the end of its client.
 #[derive(Clone, Copy, Debug)]
 pub enum Tracking {
     /// The end waits for the command, refuses a new one, and reports its failure.

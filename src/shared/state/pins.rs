@@ -1,7 +1,7 @@
 //! Keeps the remaining pages of the reads that are in progress at this node.
 //!
 //! A read in pages must return the keys at one version. Without a *pin*, it has to follow the changes
-//! until it has caught up, which a fast writer can prevent for ever. A pin shares its keys and values
+//! until it has caught up, which a fast writer can prevent forever. A pin shares its keys and values
 //! with the state, and is not part of it. If the pin is gone, the read continues with the current
 //! state, and gets a new pin.
 
