@@ -49,7 +49,7 @@ class Process:
         # `None` before the first node or remote client.
         self.log_thread: threading.Thread | None = None
         self.is_exiting = False
-        self.has_stopped = False
+        self.has_ended_log = False
 
     def keep(self, claim: _native.Claim) -> None:
         """Keeps a claim until it ends. Scans the others only when their number has doubled."""
@@ -127,7 +127,7 @@ def _wake_tasks(wakers: dict[int, Callable[[], object]]) -> None:
 def _write_log(process: Process) -> None:
     is_last = False
     while not is_last and process is current():  # a greenlet survives a fork
-        is_last = process.has_stopped
+        is_last = process.has_ended_log
         for level, text in receive(_native.take_lines, 0 if is_last else _LOG_SECONDS):
             with contextlib.suppress(Exception):  # a broken handler must not end this thread
                 logger.log(level, "%s", text)
@@ -169,6 +169,7 @@ def _exit_after_threads() -> None:
     def close() -> None:
         while threads := others():
             threads[0].join()
+        _end_log()
         _stop_all()
         _native.close_remotes()
         for stream in (sys.stdout, sys.stderr):
@@ -186,7 +187,31 @@ def _exit_after_threads() -> None:
         close()
 
 
-@atexit.register
+class _AfterHandlers:
+    """Stops the nodes when `atexit` drops it, which it does after its last handler.
+
+    So all handlers can use the nodes, and a slow one cannot let a daemon thread outlast its lock.
+    """
+
+    def __call__(self) -> None:
+        _end_log()
+
+    def __del__(self) -> None:
+        _stop_all()
+
+
+atexit.register(_AfterHandlers())
+
+
+def _end_log() -> None:
+    """Passes the last lines to `logging`, whose own exit handler runs later."""
+    process = current()
+    if process.log_thread is not None and not process.has_ended_log:
+        process.has_ended_log = True
+        _native.end_lines()
+        process.log_thread.join(5)
+
+
 def _stop_all() -> None:
     """Stops the nodes, because no state machine may run while the interpreter is finalized."""
     process = current()
@@ -202,9 +227,7 @@ def _stop_all() -> None:
     if process.running:
         _native.close_remotes()  # their commands may need these nodes
     _native.stop_all([node._node for node in nodes])
-    process.has_stopped = True
-    _native.end_lines()
-    process.log_thread.join(5)
+    _end_log()  # a handler may have created the first node
 
 
 class _QuietHook:

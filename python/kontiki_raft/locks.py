@@ -65,14 +65,14 @@ class Lock:
         self._last: tuple[object, Guard] | None = None
 
     def acquire(self) -> Pending[Guard]:
-        """Waits for the lock with `wait` or `await`. As a statement or a condition, it blocks."""
+        """Waits for the lock with `wait` or `await`. It blocks if the caller does neither."""
         name, published, caller = self.name, self._published, _caller()
         return _PendingClaim(
             lambda client: client.acquire(name, published),
             lambda claim: self._guard(claim, caller),
             self._client,
             self._what,
-        )._wait_if_discarded()
+        )._for_caller(blocks_if_unused=True)
 
     def try_acquire(self) -> Pending[Guard | None]:
         """The result is `None` if the lock has an owner."""
@@ -82,7 +82,7 @@ class Lock:
             lambda output: None if isinstance(output, str) else self._guard(output, caller),
             self._client,
             self._what,
-        )
+        )._for_caller(blocks_if_unused=False)
 
     def release(self) -> None:
         """Blocks until the lock is released that this thread or task has from this object."""
@@ -90,7 +90,7 @@ class Lock:
         if last is None or last[0] != _caller():
             raise Lost(
                 f"this thread or task does not hold {self._what} through this object: it has lost "
-                "the lock, or has not waited for the result of acquire()"
+                "the lock, has not waited for acquire(), or has used another thread or object"
             )
         last[1].release().wait()
 

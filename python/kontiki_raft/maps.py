@@ -2,7 +2,8 @@
 
 import contextlib
 import json
-from collections.abc import ItemsView, Iterator, Mapping, MutableMapping, ValuesView
+import sys
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native, _runtime
@@ -63,6 +64,33 @@ class HeldKey(_Claim):
         return self._finish()
 
 
+# A frame, and the position of the instruction that it executes.
+_Instruction = tuple[int, int]
+
+
+def _instruction_of_caller() -> _Instruction:
+    frame = sys._getframe(1).f_back
+    return (id(frame), frame.f_lasti if frame else 0)
+
+
+class _Keys(KeysView[str]):
+    """`dict(map)` and `**map` iterate over these, and then read each key, all in one instruction.
+
+    They receive the values of this iteration, so that they get one version of the map.
+    """
+
+    def __init__(self, keys: "Prefix[Any]", created_by: _Instruction) -> None:
+        super().__init__(keys)
+        self._keys, self._created_by = keys, created_by
+
+    def __iter__(self) -> Iterator[str]:
+        copy = self._keys.copy()
+        keys = list(copy)
+        if copy and _instruction_of_caller() == self._created_by:
+            self._keys._being_copied[self._created_by] = copy
+        return iter(keys)
+
+
 class Prefix(Mapping[str, V]):
     """The keys of a map that start with a text, with their whole names.
 
@@ -73,10 +101,12 @@ class Prefix(Mapping[str, V]):
         self._client = client
         self.name = name
         self._prefix = prefix
+        self._being_copied: dict[_Instruction, dict[str, V]] = {}
 
     def read(self, key: str) -> Pending[Versioned[V] | None]:
         call = self._client.get(self.name, key)
-        return Pending(call, _versioned if key.startswith(self._prefix) else lambda _: None)
+        convert = _versioned if key.startswith(self._prefix) else lambda _: None
+        return Pending(call, convert)._for_caller(blocks_if_unused=False)
 
     def count(self) -> Pending[int]:
         """Returns the number of keys, without reading them."""
@@ -113,6 +143,9 @@ class Prefix(Mapping[str, V]):
         """Returns all keys at one version."""
         return {key: found.value for key, found in self.changes_since(0).wait().changed.items()}
 
+    def keys(self) -> KeysView[str]:
+        return _Keys(self, _instruction_of_caller())
+
     def items(self) -> ItemsView[str, V]:
         return self.copy().items()
 
@@ -120,6 +153,12 @@ class Prefix(Mapping[str, V]):
         return self.copy().values()
 
     def __getitem__(self, key: str) -> V:
+        if self._being_copied:
+            instruction = _instruction_of_caller()
+            if key in (rest := self._being_copied.get(instruction, {})):
+                if len(rest) == 1:
+                    del self._being_copied[instruction]
+                return rest.pop(key)
         found = self.read(key).wait()
         if found is None:
             raise KeyError(key)
@@ -161,7 +200,7 @@ class Map(Prefix[V], MutableMapping[str, V]):
         """Writes if the key has this version, or is absent for `None`. Returns the new version."""
         text = encode_stored(value, "value")
         call = self._client.compare_and_set(self.name, key, version, text, self._ttl)
-        return Pending(call, json.loads)
+        return Pending(call, json.loads)._for_caller(blocks_if_unused=False)
 
     def remove(self, key: str, version: int | None = None) -> Pending[bool]:
         """Removes the key, if it has this version. Returns whether it did."""
@@ -172,7 +211,7 @@ class Map(Prefix[V], MutableMapping[str, V]):
         name, text = self.name, encode_stored(value, "value")
         return _PendingClaim(
             lambda client: client.hold(name, key, text), HeldKey, self._client, f"the key {key!r}"
-        )._wait_if_discarded()
+        )._for_caller(blocks_if_unused=True)
 
     def keep_holding(self, key: str, value: V) -> Terms[HeldKey]:
         """Holds the key for each round of a loop, without end. This suits a registry."""

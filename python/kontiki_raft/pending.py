@@ -8,10 +8,10 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from . import _native, _runtime
-from ._statements import discards_result
+from ._uses import Use, use_of_result
 from .errors import Error
 
 T = TypeVar("T")
@@ -99,6 +99,15 @@ class Pending(Generic[T]):
 
     __hash__ = object.__hash__
 
+    def _for_caller(self, blocks_if_unused: bool) -> "Pending[T]":
+        """Waits if the program cannot, and returns the result if the program takes this for it."""
+        use = use_of_result(sys._getframe(1).f_back)
+        if use is Use.AS_VALUE:
+            return cast("Pending[T]", self._wait_implicitly())
+        if use is Use.NONE and blocks_if_unused:
+            self._wait_implicitly()
+        return self
+
     def _wait_implicitly(self) -> T:
         if not self._is_awaited and _is_in_event_loop():
             raise RuntimeError(
@@ -156,12 +165,6 @@ class _PendingClaim(Pending[T]):
             f"nobody has waited for {what}, so this process has not received it. The call returns "
             "a Pending at once: add .wait(), or await it"
         )
-
-    def _wait_if_discarded(self) -> "_PendingClaim[T]":
-        """Blocks if the function that calls this method was called as a statement."""
-        if discards_result(sys._getframe(2)):
-            self._wait_implicitly()
-        return self
 
     def _wait_implicitly(self) -> T:
         self._reminder.dismiss()

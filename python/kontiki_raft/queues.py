@@ -56,7 +56,7 @@ class Queue(Generic[V]):
         return Pending(self._client.push_after(self.name, seconds, text), json.loads)
 
     def take(self) -> Pending[Job[V]]:
-        return self._take(None)
+        return self._take(None)._for_caller(blocks_if_unused=False)
 
     def _take(self, name_in_loop: str | None) -> Pending[Job[V]]:
         def convert(claim: _native.Claim) -> Job[V]:

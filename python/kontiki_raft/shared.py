@@ -89,7 +89,7 @@ class SharedClient:
 
         Raises `CloseError` if a write of this client has failed, and its result was dropped.
         """
-        return Pending(self._client.flush(), json.loads)
+        return Pending(self._client.flush(), json.loads)._for_caller(blocks_if_unused=True)
 
     def map(self, name: str, ttl: float | None = None) -> Map[Any]:
         """With `ttl`, the keys that this object writes expire after so many seconds."""

@@ -66,22 +66,15 @@ struct Progress {
     sleepers: Arc<Sleepers>,
 }
 
-/// The exit refuses the commands of daemon threads, which must not change its code. The library reports
-/// only the results that are dropped.
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if is_ended_by_exit() {
-            let placeholder = State::Done(Ok(Output::Json(String::new())));
-            std::mem::forget(std::mem::replace(self.state.get_mut(), placeholder));
-        }
-    }
-}
-
 impl Call {
     pub fn new(future: impl Future<Output = Result<Output, Failure>> + Send + 'static) -> Call {
         let state = Mutex::new(State::Running(Box::pin(future)));
-        let progress = Local::new(Progress { state, sleepers: Arc::default() });
-        Call { progress, keep_open: KeepOpen::default() }
+        let progress = Progress { state, sleepers: Arc::default() };
+        if is_ended_by_exit() {
+            // The exit refuses the commands of daemon threads. Unread, this would change its code.
+            progress.result();
+        }
+        Call { progress: Local::new(progress), keep_open: KeepOpen::default() }
     }
 
     /// Runs a function that blocks in a new thread, so that Ctrl-C can end the wait for it.
@@ -164,7 +157,8 @@ impl Call {
     /// Drops the future, or its result.
     fn cancel(&self) -> Result<(), Failure> {
         let Progress { state, sleepers } = self.progress.get()?;
-        *state.lock() = State::Done(Err(Failure::new("stopped", "the wait was cancelled")));
+        let text = "this wait was cancelled, or has timed out; start a new one";
+        *state.lock() = State::Done(Err(Failure::new("stopped", text)));
         Arc::clone(sleepers).wake();
         Ok(())
     }

@@ -100,10 +100,15 @@ impl Structures {
         Ok(call(&self.keep_open, operation, text))
     }
 
-    fn claim<T: Send + 'static>(&self, wait: Operation<T>, held: fn(T) -> Option<Held>) -> Sent {
+    /// Only the first poll calls `start`, because Python has its own warning for a call without a wait.
+    fn claim<T: Send + 'static>(
+        &self,
+        start: impl FnOnce() -> Operation<T> + Send + 'static,
+        held: fn(T) -> Option<Held>,
+    ) -> Sent {
         let client = self.keep_open.clone();
         let output = move |it| held(it).map_or(text(()), |held| Claim::output(held, client));
-        Ok(call(&self.keep_open, wait, output))
+        Ok(Call::new(async move { Ok(output(start().await?)) }).keeping(&self.keep_open))
     }
 }
 
@@ -195,7 +200,8 @@ impl Structures {
     }
 
     fn hold(&self, name: &str, key: &str, json: &str) -> Sent {
-        self.claim(self.map(name, None)?.hold(key, &value(json)?), |key| Some(Held::Key(key)))
+        let (map, key, value) = (self.map(name, None)?, key.to_string(), value(json)?);
+        self.claim(move || map.hold(&key, &value), |key| Some(Held::Key(key)))
     }
 
     fn count_keys(&self, name: &str, prefix: &str) -> Sent {
@@ -238,8 +244,8 @@ impl Structures {
 
     fn take(&self, name: &str, attempts: Option<u32>) -> Sent {
         let queue = self.client()?.queue(name);
-        let take = attempts.map_or_else(|| queue.take(), |limit| queue.attempts(limit).take());
-        self.claim(take, |job| Some(Held::Job(job)))
+        let queue = attempts.map_or_else(|| queue.clone(), |limit| queue.attempts(limit));
+        self.claim(move || queue.take(), |job| Some(Held::Job(job)))
     }
 
     fn set_aside(&self, name: &str) -> Sent {
@@ -257,11 +263,13 @@ impl Structures {
     }
 
     fn acquire(&self, name: &str, published: Option<&str>) -> Sent {
-        self.claim(self.lock(name, published)?.acquire(), |guard| Some(Held::Lock(guard)))
+        let lock = self.lock(name, published)?;
+        self.claim(move || lock.acquire(), |guard| Some(Held::Lock(guard)))
     }
 
     fn try_acquire(&self, name: &str, published: Option<&str>) -> Sent {
-        self.claim(self.lock(name, published)?.try_acquire(), |guard| guard.map(Held::Lock))
+        let lock = self.lock(name, published)?;
+        self.claim(move || lock.try_acquire(), |guard| guard.map(Held::Lock))
     }
 
     fn owner(&self, name: &str) -> Sent {

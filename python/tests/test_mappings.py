@@ -71,7 +71,8 @@ def test_update_changes_its_keys_together_or_not_at_all(connect):
     def work(values, number):
         for _ in range(50):
             values.update({"a": number}, b=number)
-            assert len(set(values.values())) == 1
+            copies = [values.copy(), dict(values), {**values}]
+            assert [len(set(it.values())) for it in copies] == [1, 1, 1]
 
     in_four_clients(connect, work)
     values = connect().map("large")
@@ -81,6 +82,15 @@ def test_update_changes_its_keys_together_or_not_at_all(connect):
     large = {str(key): "x" * 20_000 for key in range(9)}
     values.update(large)
     assert values == large
+
+
+def test_a_loop_over_the_keys_reads_current_values(connect):
+    values = connect().map("map")
+    values.update(a=1, b=1)
+    for key in values.keys():  # noqa: SIM118
+        connect().map("map")[key] = 2
+        assert values[key] == 2
+    assert dict(values) == {"a": 2, "b": 2} and not values._being_copied
 
 
 def test_a_prefix_refuses_to_watch_another_key(connect):

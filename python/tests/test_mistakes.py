@@ -83,8 +83,25 @@ def acquire_in_a_wrapper(lock):
     (lambda: lock.acquire() if lock else None)()
 
 
+def acquire_and_test_later(lock):
+    is_acquired = lock.acquire()
+    was_free = lock.owner().wait() is None
+    if not is_acquired or was_free:
+        raise AssertionError
+
+
+def acquire_and_use_the_guard(lock):
+    guard = lock.acquire()
+    if guard is None or not guard.is_held():
+        raise AssertionError
+
+
+def acquire_into_an_unused_variable(lock):
+    _guard = lock.acquire()
+
+
 ACQUIRES = pytest.mark.parametrize(
-    "acquire", [acquire_as_statement, acquire_as_condition, acquire_in_a_wrapper]
+    "acquire", [it for name, it in dict(globals()).items() if name.startswith("acquire_")]
 )
 
 
@@ -118,6 +135,50 @@ def test_acquire_without_wait_raises_if_it_cannot_have_the_lock(node, acquire):
     node.stop()
     with pytest.raises(RequestError, match="stopped"):
         acquire(SharedClient(node).lock("work"))
+
+
+def test_acquire_blocks_in_the_thread_of_an_executor(node):
+    lock = SharedClient(node).lock("work")
+    asyncio.run(asyncio.to_thread(lock.acquire))
+    assert lock.owner().wait() is not None
+
+
+def test_a_daemon_thread_keeps_its_lock_during_all_exit_handlers(spawn):
+    first = "import atexit; atexit.register(lambda: print(guard.is_held(), stock.add('a').wait()))"
+    last = "guard = SharedClient(cluster).lock('work').acquire().wait()"
+    assert spawn(first + PRELUDE + last, "node").communicate(timeout=60) == ("True 1\n", "")
+
+
+def test_a_result_that_is_used_as_a_value_is_that_value(node):
+    shared = SharedClient(node)
+    seats, results = shared.map("seats"), []
+    with shared.lock("work").acquire():
+        second = shared.lock("work").try_acquire()
+        results.append(second is None)
+    for name in ["ann", "bob"]:
+        results.append(seats.compare_and_set("1a", None, name) is None)
+    if (seat := seats.read("1a")) is not None:
+        results.append(seat.value)
+    assert results == [True, False, True, "ann"]
+
+
+def test_a_result_that_may_get_a_wait_stays_a_pending(node):
+    shared = SharedClient(node)
+    with shared.lock("work"):
+        stored, listed = shared.lock("work").acquire(), [shared.lock("work").acquire()]
+        later = shared.lock("work").acquire()
+        if later is not None:
+            listed.append(later)
+        for wait in [stored.wait, *(it.wait for it in listed)]:
+            with pytest.raises(TimeoutError):
+                wait(0)
+
+
+def test_flush_as_a_statement_waits(node):
+    shared = SharedClient(node)
+    shared.map("seats").compare_and_set("1a", 7, "ann")
+    with pytest.raises(CloseError):
+        shared.flush()
 
 
 def test_hold_as_a_statement_holds_the_key(cluster):
@@ -240,9 +301,10 @@ stock.everything().wait()
 SharedClient(cluster).queue("jobs").push("x" * 300_000)
 input()
 """
-    lines = spawn(PRELUDE + program, source).stderr
-    assert 'it has raised KeyError with the arguments ["nails"]' in lines.readline()
-    assert "nobody waits for the call push" in lines.readline()
+    # A busy machine also warns that the state machine is behind.
+    lines = (line for line in spawn(PRELUDE + program, source).stderr if "behind" not in line)
+    assert 'it has raised KeyError with the arguments ["nails"]' in next(lines)
+    assert "nobody waits for the call push" in next(lines)
 
 
 def test_close_counts_a_failure_that_was_logged_earlier(config, node, caplog):
@@ -263,6 +325,9 @@ def test_the_exit_reports_an_exception_that_nobody_has_read(spawn, source):
 
 ENDS = {
     "kept = stock.take('nails'); stock.everything().wait()": 120,
+    # The thread keeps the global variables, so that nothing drops the result.
+    "import threading; kept = SharedClient(cluster).queue('q').push('x' * 300_000)\n"
+    "threading.Thread(target=lambda: threading.Event().wait(), daemon=True).start()": 120,
     "stock.take('nails'); 1 / 0": 1,
     "try: stock.take('nails').wait()\nexcept KeyError: pass": 0,
     "stock.take('nails')\ntry: cluster.__exit__(None)\nexcept Exception: pass": 0,

@@ -377,7 +377,7 @@ impl fmt::Display for CloseError {
         let CloseError { failed, unknown, reason } = self;
         write!(
             f,
-            "the client has given up commands ({failed} not committed, {unknown} with an unknown outcome): {reason}"
+            "the client has given up commands ({failed} not committed or refused, {unknown} with an unknown outcome): {reason}"
         )
     }
 }

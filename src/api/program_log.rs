@@ -76,7 +76,7 @@ pub(crate) fn write(level: Level, node: &str, text: fmt::Arguments<'_>, fields: 
     let _ = catch_unwind(AssertUnwindSafe(log));
 }
 
-/// Logs the loss of writes as an error. Without a logger, it goes to the standard error, because no
+/// Logs a call that has had no effect as an error. Without a logger, it goes to the standard error, because no
 /// call reports it.
 pub(crate) fn write_loss(node: &str, text: fmt::Arguments<'_>) {
     if is_enabled(Level::Error) {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::api::callback_guard;
 use crate::api::client::ledger::{Caller, Ledger, NewCommand, Tracking, WriteKind};
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
@@ -41,13 +42,20 @@ pub struct ClientSide {
     caller: Arc<Caller>,
     /// By their addresses in memory.
     claims: Mutex<BTreeMap<usize, Weak<dyn Releasable>>>,
+    /// The time from which the lost claims may be released. It is locked while they are lost, because
+    /// a thread that learns of a loss may call `close`, too.
+    release_at: Mutex<Instant>,
 }
 
 impl ClientSide {
     pub(super) fn new(name: &str, config: &Config) -> ClientSide {
         let ledger = Ledger::new(name);
         exit::register(&ledger, config);
-        ClientSide { caller: Caller::new(&ledger), claims: Mutex::default() }
+        ClientSide {
+            caller: Caller::new(&ledger),
+            claims: Mutex::default(),
+            release_at: Mutex::new(Instant::now()),
+        }
     }
 
     pub(crate) fn ledger(&self) -> &Arc<Ledger> {
@@ -77,14 +85,24 @@ impl ClientSide {
     pub(super) fn end(&self, deadline: Instant) -> bool {
         self.ledger().begin_end();
         let claims = Vec::from_iter(self.claims.lock().values().filter_map(Weak::upgrade));
-        let relied_on = claims.iter().filter(|claim| claim.lose()).count();
-        let grace = if relied_on > 0 { CLAIM_GRACE } else { Duration::ZERO };
+        let release_at = self.lose(&claims);
         // Without the time for this, the claims end with their leases or their member.
-        if Instant::now() + grace < deadline {
-            thread::sleep(grace);
+        if release_at.max(Instant::now()) < deadline {
+            thread::sleep(release_at.saturating_duration_since(Instant::now()));
             claims.iter().for_each(|claim| claim.release());
         }
         self.ledger().mark().is_none_or(|mark| mark.wait(deadline))
+    }
+
+    /// Lets the program lose these claims, and returns the time for their releases.
+    fn lose(&self, claims: &[Arc<dyn Releasable>]) -> Instant {
+        // This calls the wakers of the user, which must not wait for the end.
+        let _guard = callback_guard::enter();
+        let mut release_at = self.release_at.lock();
+        if claims.iter().filter(|claim| claim.lose()).count() > 0 {
+            *release_at = Instant::now() + CLAIM_GRACE;
+        }
+        *release_at
     }
 }
 
@@ -93,9 +111,12 @@ pub(super) fn deadline_after(limit: Duration) -> Instant {
     Instant::now() + limit.min(Duration::from_secs(u32::MAX.into()))
 }
 
-/// Returns a request that has failed before it was sent. Its drop reports it, unless it was read.
+/// Returns a request that has failed before it was sent. The ledger keeps the failure until it is read.
 pub(crate) fn failed(error: RequestError, origin: Origin<'_>) -> Pending {
-    Pending::failed(error, origin.and_then(|(caller, tracking)| caller.receipt(tracking)))
+    Pending::answered(match origin {
+        Some((caller, tracking)) => caller.answer(tracking, Err(error)),
+        None => Err(error).into(),
+    })
 }
 
 /// Orders a read behind the pending commands of its client, or enters a write into the ledger.
@@ -111,8 +132,7 @@ pub(super) fn send(
             if matches!(tracking, Tracking::Write(_)) && caller.ledger().is_ending() {
                 return Err(RequestError::Stopped);
             }
-            let pending = enqueue(request, Some(caller.new_command(tracking)))?;
-            return Ok(pending.with_receipt(caller.receipt(tracking)));
+            return enqueue(request, Some(caller.new_command(tracking)));
         }
         RequestKind::Read { is_local: false, .. } if !request.is_urgent => {
             request.is_after_commands |= caller.has_pending();
@@ -144,7 +164,7 @@ mod tests {
         assert_eq!([&writer, &other, &later].map(|it| waits(it, query())), [true, false, true]);
         assert!(!waits(&writer, Request::local(&())) && !waits(&writer, query().urgent()));
         let _next = other.new_command(Tracking::Claim).open();
-        let _ = command.end(Err(RequestError::Stopped), Err);
+        command.end(Err(RequestError::Stopped), drop);
         assert!(!waits(&writer, query()) && !waits(&later, query()));
     }
 }

@@ -18,7 +18,7 @@ use mio::Waker;
 use parking_lot::{Mutex, RwLock};
 
 use crate::api::callback_guard::{Process, drop_without_panic};
-use crate::api::client::ledger::OpenCommand;
+use crate::api::client::ledger::{Answer, OpenCommand};
 use crate::api::client::{Request, RequestResult};
 use crate::api::entry::Entry;
 use crate::api::error::{Error, RequestError};
@@ -140,7 +140,7 @@ impl RequestLimiter {
 /// which happens before the answer is sent.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    sender: Option<oneshot::Sender<RequestResult>>,
+    sender: Option<oneshot::Sender<Answer>>,
     /// The kind of the request, for the metrics.
     pub(crate) label: Option<RequestLabel>,
     /// When the node's thread received the request.
@@ -157,7 +157,7 @@ impl Responder {
     pub(crate) fn acquire(
         limiter: &Arc<RequestLimiter>,
         bytes: usize,
-        sender: oneshot::Sender<RequestResult>,
+        sender: oneshot::Sender<Answer>,
     ) -> Result<Responder, RequestError> {
         let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
@@ -193,10 +193,13 @@ impl Responder {
         // A client at the limit may send its next request as soon as it has the answer.
         drop(self);
         // The waker is code of the user. Its panics must not stop the node.
-        let send = |it| catch_unwind(AssertUnwindSafe(|| sender.send(it))).unwrap_or(Ok(()));
+        let send = |answer: Answer| {
+            let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
+            sent.unwrap_or(Ok(())).map_err(|unwanted| unwanted.result)
+        };
         match command {
             Some(command) => command.end(answer, send),
-            None => send(answer),
+            None => send(answer.into()),
         }
     }
 }
@@ -204,10 +207,10 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         // Only a panic of the node drops a write without an answer.
-        if let (Some(command), Some(sender)) = (self.command.take(), &mut self.sender) {
-            let is_unread = sender.is_canceled();
-            let _ = command
-                .end(Err(RequestError::Unknown), |it| if is_unread { Err(it) } else { Ok(()) });
+        if let Some(command) = self.command.take() {
+            let send = |answer| self.sender.take().map(|sender| sender.send(answer));
+            let _ =
+                catch_unwind(AssertUnwindSafe(|| command.end(Err(RequestError::Unknown), send)));
         }
         drop_without_panic(self.sender.take());
         self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);

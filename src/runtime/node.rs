@@ -215,7 +215,6 @@ impl RaftNode {
                 return Err(error);
             }
         }
-        self.inner.client_side.ledger().reopen();
         let result = self.inner.mailbox.start(lifecycle.run).recv();
         if let Ok(Ok(())) = result {
             return Ok(());

@@ -138,7 +138,8 @@ impl Watcher {
             all.add(page);
             let (true, Keys::Prefix(prefix)) = (has_more, &self.keys) else { return Ok(Some(all)) };
             if since == 0 { check_read_time() } else { check_watch_time() }?;
-            let (map, prefix) = (self.map.clone(), prefix.clone());
+            let (map, prefix, pinned_at) =
+                (self.map.clone(), prefix.clone(), pinned_at.or(Some(0)));
             let query = v2::Query::Changes { map, prefix, after, base, pinned_at }.into();
             let Some(next) = connection.try_ask(&query).await? else { return Ok(Some(all)) };
             page = next;
@@ -151,7 +152,7 @@ impl Watcher {
             Keys::One(key) => Some(key.clone()),
             Keys::Prefix(prefix) if prefix.is_empty() => None,
             Keys::Prefix(prefix) => {
-                let (prefix, pinned_at) = (prefix.clone(), None);
+                let (prefix, pinned_at) = (prefix.clone(), Some(0));
                 let query = v2::Query::Changes { map, prefix, after, base, pinned_at };
                 return ask_or_wait(wait, query.into(), after).await;
             }

@@ -51,15 +51,16 @@ impl Claimer {
     /// at once.
     pub async fn acquire(&self, target: Target) -> Result<(OwnedClaim, ClaimState), Error> {
         let wait = self.connection.start_wait()?;
+        let mut earlier_claims = 0;
         loop {
             let (holder, member_token) = self.holder(&wait).await?;
             // If this future is dropped from now on, the claim is released.
             let mut owned = self.new_claim(member_token)?;
             let (claim, keeper) = (Arc::clone(&owned.claim), owned.keeper.clone());
-            match attend(&claim, &keeper, self.attempt(&mut owned, (&target, holder), &wait)).await
-            {
+            let attempt = self.attempt(&mut owned, (&target, holder), &wait);
+            match attend(&claim, &keeper, earlier_claims, attempt).await {
                 Ok(Some(state)) => return Ok((owned, state)),
-                Ok(None) => {}
+                Ok(None) => earlier_claims += 1,
                 Err(Error::TimedOut) => {
                     // The process may end now, and must not stay in the queue. If the release fails,
                     // the keeper repeats it.

@@ -298,9 +298,10 @@ impl Connection {
     /// Returns a wait for the end of the commands that are pending now. Each of them has a timeout, so
     /// the wait needs one only with `within`.
     pub fn earlier_commands(&self) -> impl Future<Output = Result<(), Error>> + use<> {
-        let (mark, connection) = (self.client_side().ledger().mark(), self.clone());
+        let (ledger, connection) = (self.client_side().ledger(), self.clone());
+        let mark = if ledger.is_forked() { Err(RequestError::Forked) } else { Ok(ledger.mark()) };
         async move {
-            let Some(mark) = mark else { return Ok(()) };
+            let Some(mark) = mark? else { return Ok(()) };
             let mut timer = pin!(connection.timeout());
             poll_fn(|context| match mark.poll(context) {
                 Poll::Ready(()) => Poll::Ready(Ok(())),

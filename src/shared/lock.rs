@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use super::attention::wait_for;
 use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::is_refused;
@@ -49,7 +50,7 @@ impl Lock {
     /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller
     /// has left the queue.
     pub fn acquire(&self) -> Operation<LockGuard> {
-        Operation::lazy(self.clone().claim(true))
+        wait_for("acquire", &self.name, self.clone().claim(true))
     }
 
     async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
@@ -61,7 +62,7 @@ impl Lock {
     /// it waits for the lock delay.
     pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
         let guard = self.clone().claim(false);
-        Operation::lazy(async move {
+        wait_for("try_acquire", &self.name, async move {
             match guard.await {
                 Err(Error::TimedOut) => Ok(None),
                 result => result.map(Some),

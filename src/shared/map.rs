@@ -9,6 +9,7 @@ use serde_core::de::DeserializeOwned;
 
 use crate::api::client::ledger::WriteKind;
 
+use super::attention::wait_for;
 use super::changes::{Changes, Keys, Versioned, Watcher};
 use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
@@ -131,7 +132,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
         let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
         let value = encode_value(value);
-        Operation::lazy(async move {
+        wait_for("hold", &self.name, async move {
             Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value? }).await?.0))
         })
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde_core::Serialize;
 use serde_core::de::DeserializeOwned;
 
+use super::attention::wait_for;
 use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::millis;
@@ -134,7 +135,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// job that is not done. So call it again.
     pub fn take(&self) -> Operation<Job<J>> {
         let Queue { claimer, name, max_attempts, .. } = self.clone();
-        Operation::lazy(async move {
+        wait_for("take", &self.name, async move {
             let target = Target::Job { queue: name.clone(), max_attempts };
             let (claim, state) = claimer.acquire(target).await?;
             let value =

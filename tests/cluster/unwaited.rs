@@ -91,7 +91,7 @@ fn flush_reports_each_refusal_that_nobody_has_read() {
         assert_eq!(map.compare_and_set("key", None, &text).wait(), Ok(None));
         assert_eq!(shared.flush().wait(), Ok(()));
 
-        drop(counter.add(1));
+        drop((counter.add(1), member(&cluster, 0).counter("counter").add(1)));
         assert_eq!(other.flush().wait(), Ok(()));
         assert_one_unread(&shared, "exceeds 64 bits");
         drop(map.compare_and_set("key", None, &text));
@@ -137,7 +137,8 @@ fn close_reports_an_err_that_nobody_has_read() {
     let connection = Remote::connect(&cluster.configs[0]).unwrap();
     let account = Client::<Account>::remote(&connection);
     assert!(account.command(-1).wait().unwrap().is_err());
-    drop((account.command(1), account.command(-2), connection.client_request(-3)));
+    drop((account.command(1), account.command(-2)));
+    let _kept = connection.client_request(-3);
     let error = connection.close(TIMEOUT).unwrap_err();
     assert!(error.failed == 2 && error.reason.contains("the balance is too low"), "{error}");
 }
@@ -227,7 +228,8 @@ fn stop_and_close_release_all_claims_after_their_guards_are_lost() {
 }
 
 #[test]
-fn a_claim_that_nobody_waits_for_blocks_nobody() {
+fn a_claim_that_nobody_waits_for_blocks_nobody_and_is_logged() {
+    captured_log();
     let cluster = builder(1, json!({})).start();
     let other = member(&cluster, 0);
     for shared in [member(&cluster, 0), remote(&cluster)] {
@@ -239,6 +241,8 @@ fn a_claim_that_nobody_waits_for_blocks_nobody() {
         assert!(other.lock("lock").try_acquire().wait().unwrap().is_some());
         other.within(ms(0)).queue::<u8>("jobs").take().wait().unwrap().done().wait().unwrap();
     }
+    let is_error = |(_, line): &(_, String)| line.contains(r#"waited for `take` of "jobs""#);
+    assert!(captured_log().iter().any(is_error));
 }
 
 #[test]
@@ -256,4 +260,26 @@ fn a_wait_that_is_no_longer_polled_passes_its_lock_on_and_can_continue() {
         assert!(neglected.wait().unwrap().is_held());
         shared.flush().wait().unwrap();
     }
+}
+
+#[test]
+fn a_task_that_always_polls_late_receives_a_free_lock() {
+    let cluster = builder(1, json!({})).start();
+    let mut wait = remote(&cluster).lock("lock").acquire();
+    let is_still_pending = |_| is_pending(&mut wait).then(|| thread::sleep(ms(1_200))).is_some();
+    assert!(!(0..10).all(is_still_pending));
+}
+
+#[test]
+fn a_second_close_does_not_release_a_lock_sooner() {
+    let cluster = builder(1, json!({})).start();
+    let connection = Remote::connect(&cluster.configs[0]).unwrap();
+    let guard = SharedClient::remote(&connection).lock("lock").acquire().wait().unwrap();
+    let started_at = std::time::Instant::now();
+    thread::scope(|scope| {
+        scope.spawn(|| connection.close(TIMEOUT));
+        scope.spawn(|| guard.lost().wait().map(|()| connection.close(TIMEOUT)));
+        let _next = member(&cluster, 0).lock("lock").acquire().wait().unwrap();
+        assert!(started_at.elapsed() >= ms(100));
+    });
 }

@@ -10,6 +10,7 @@ use std::thread;
 use crate::common::program::single_test;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::{TIMEOUT, address, ask, ms};
+use kontiki::shared::SharedClient;
 use kontiki::{Config, RaftNode, RequestError, Role};
 use serde_json::json;
 
@@ -51,6 +52,7 @@ fn a_daemon() {
     let polled = Pin::new(&mut pending).poll(&mut Context::from_waker(Waker::noop()));
     assert_eq!(polled, Poll::Ready(Err(RequestError::Forked)));
     assert_eq!(pending.wait(), Err(RequestError::Forked));
+    assert_eq!(SharedClient::new(&waiting).flush().wait(), Err(RequestError::Forked.into()));
     leader.stop();
     drop((leader, waiting));
 

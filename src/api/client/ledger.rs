@@ -1,15 +1,15 @@
 //! Follows the commands of a program at one node or remote client, and keeps the failures that nobody
 //! has read.
 //!
-//! A command and its `Pending` each have a `Receipt`. If the `Pending` is dropped first, the command
-//! reports its failure. Otherwise the drop of the `Pending` does, unless the result was read. A
-//! failure stays in the `Ledger` until a flush, a close or the log passes it on to the program.
+//! A failure enters the `Ledger` when it arrives, and the `Pending` gets an `Unread` with it. Reading the
+//! result removes the failure. Otherwise it stays until a flush, a close or the log passes it on to the
+//! program.
 
 use std::collections::BTreeMap;
-use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+use std::{mem, ptr};
 
 use log::Level;
 use parking_lot::Mutex;
@@ -71,16 +71,17 @@ pub struct Ledger {
     generations: Generations,
     pending_writes: AtomicUsize,
     is_ending: AtomicBool,
-    /// Whether the end has counted a command whose `Pending` may still exist. Its drop must not count
-    /// the command again.
-    has_given_up: AtomicBool,
     failures: Mutex<Failures>,
 }
 
 #[derive(Debug, Default)]
 struct Failures {
-    /// All callers that no longer exist share one entry, which limits the length.
-    by_caller: Vec<(Weak<Caller>, CloseError)>,
+    /// The failures whose results the program may still read, by their numbers.
+    held: BTreeMap<u64, CloseError>,
+    last_number: u64,
+    /// The failures whose results were dropped. All callers that no longer exist share one entry, which
+    /// limits the length.
+    dropped: Vec<(Weak<Caller>, CloseError)>,
     warned_at: BTreeMap<&'static str, Instant>,
 }
 
@@ -95,11 +96,20 @@ pub struct Caller {
     last_batch: Mutex<Weak<Batch>>,
 }
 
-/// Identifies the sender and the kind of a write.
+/// The result of a request, on its way to the program.
 #[derive(Debug)]
-pub(crate) struct Receipt {
+pub(crate) struct Answer {
+    pub(crate) result: RequestResult,
+    /// Set if it is the failure of a write.
+    pub(super) unread: Option<Box<Unread>>,
+}
+
+/// A failure in `Failures::held`. Its drop means that nobody will read it.
+#[derive(Debug)]
+pub(super) struct Unread {
     caller: Arc<Caller>,
-    kind: &'static WriteKind,
+    number: u64,
+    call: &'static str,
 }
 
 /// Consecutive commands of one caller and one kind. They share this value, because a request is moved
@@ -127,9 +137,13 @@ impl Ledger {
             generations: Generations::default(),
             pending_writes: AtomicUsize::new(0),
             is_ending: AtomicBool::new(false),
-            has_given_up: AtomicBool::new(false),
             failures: Mutex::default(),
         })
+    }
+
+    /// Returns whether its commands belong to another process, whose locks may be in any state here.
+    pub(crate) fn is_forked(&self) -> bool {
+        !self.process.is_current()
     }
 
     /// Returns a mark behind the pending commands, or `None` if there are none.
@@ -153,20 +167,11 @@ impl Ledger {
         self.is_ending.store(false, Ordering::SeqCst);
     }
 
-    /// Prepares for another run of the node.
-    pub(crate) fn reopen(&self) {
-        self.has_given_up.store(false, Ordering::SeqCst);
-    }
-
     /// Removes and returns all failures.
     pub(crate) fn take_failures(&self) -> Result<(), CloseError> {
-        self.take_if(|_| true)
-    }
-
-    fn take_if(&self, selects: impl Fn(&Weak<Caller>) -> bool) -> Result<(), CloseError> {
         let mut failures = self.failures.lock();
-        let taken = failures.by_caller.extract_if(.., |(caller, _)| selects(caller));
-        taken.map(|(_, error)| error).reduce(CloseError::followed_by).map_or(Ok(()), Err)
+        let (held, dropped) = (mem::take(&mut failures.held), failures.take_dropped(|_| true));
+        held.into_values().chain(dropped).reduce(CloseError::followed_by).map_or(Ok(()), Err)
     }
 
     /// Logs failures that no call can return to the program.
@@ -185,7 +190,7 @@ impl Ledger {
 
 impl Drop for Ledger {
     fn drop(&mut self) {
-        if self.process.is_current() {
+        if !self.is_forked() {
             self.log(self.take_failures());
         }
     }
@@ -193,8 +198,7 @@ impl Drop for Ledger {
 
 impl Caller {
     pub(crate) fn new(ledger: &Arc<Ledger>) -> Arc<Caller> {
-        // A forked child may have inherited the lock of the generations in any state.
-        let created_at = ledger.process.is_current().then(|| ledger.mark()).flatten();
+        let created_at = if ledger.is_forked() { None } else { ledger.mark() };
         let (pending, last_batch) = Default::default();
         Arc::new(Caller { ledger: Arc::clone(ledger), pending, created_at, last_batch })
     }
@@ -226,30 +230,60 @@ impl Caller {
         NewCommand(batch)
     }
 
-    pub(crate) fn receipt(self: &Arc<Self>, tracking: Tracking) -> Option<Receipt> {
-        tracking.kind().map(|kind| Receipt { caller: Arc::clone(self), kind })
-    }
-
-    /// Removes and returns its own failures, and those of callers that no longer exist.
+    /// Removes and returns the failures whose results it has dropped.
     pub(crate) fn take_failures(&self) -> Result<(), CloseError> {
-        self.ledger.take_if(|it| ptr::eq(it.as_ptr(), self) || it.strong_count() == 0)
+        let own = self.ledger.failures.lock().take_dropped(|it| ptr::eq(it.as_ptr(), self));
+        own.map_or(Ok(()), Err)
     }
 
-    /// Records a result that nobody reads, if it is a failure.
-    fn report(self: &Arc<Self>, kind: &WriteKind, result: &RequestResult, may_warn: bool) {
-        let Some(mut failure) = failure_in(kind, result) else { return };
-        let Ledger { name, process, failures, .. } = &*self.ledger;
-        if !process.is_current() {
+    /// Returns the answer for a command, and keeps its failure.
+    pub(crate) fn answer(self: &Arc<Self>, tracking: Tracking, result: RequestResult) -> Answer {
+        let unread = tracking.kind().and_then(|kind| self.hold(kind, &result));
+        Answer { result, unread }
+    }
+
+    #[inline]
+    fn hold(self: &Arc<Self>, kind: &WriteKind, result: &RequestResult) -> Option<Box<Unread>> {
+        let failure = failure_in(kind, result).filter(|_| !self.ledger.is_forked())?;
+        let mut failures = self.ledger.failures.lock();
+        failures.last_number += 1;
+        let number = failures.last_number;
+        failures.held.insert(number, failure);
+        Some(Box::new(Unread { caller: Arc::clone(self), number, call: kind.name }))
+    }
+}
+
+impl From<RequestResult> for Answer {
+    fn from(result: RequestResult) -> Answer {
+        Answer { result, unread: None }
+    }
+}
+
+impl Unread {
+    /// Removes the failure, because the program has it now.
+    pub(super) fn on_read(self) {
+        if !self.caller.ledger.is_forked() {
+            self.caller.ledger.failures.lock().held.remove(&self.number);
+        }
+    }
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        let (ledger, call) = (&self.caller.ledger, self.call);
+        if ledger.is_forked() {
             return;
         }
-        let (call, reason) = (kind.name, failure.reason);
-        failure.reason = format!("{call}: {reason}");
-        let mut failures = failures.lock();
-        failures.add(Arc::downgrade(self), failure);
-        if may_warn && failures.is_warning_due(call) {
-            drop(failures);
+        let mut failures = ledger.failures.lock();
+        // It is gone if it was read, or if the end of the client has reported it.
+        let Some(failure) = failures.held.remove(&self.number) else { return };
+        let warning = failures.is_warning_due(call).then(|| failure.reason.clone());
+        failures.add_dropped(&self.caller, failure);
+        drop(failures);
+        if let Some(reason) = warning {
+            let reason = &reason[call.len() + ": ".len()..];
             let text = format_args!("nobody waits for the call {call}, which has failed: {reason}");
-            program_log::write(Level::Warn, name, text, Fields::default());
+            program_log::write(Level::Warn, &ledger.name, text, Fields::default());
         }
     }
 }
@@ -261,14 +295,17 @@ impl Tracking {
 }
 
 impl Failures {
-    fn add(&mut self, caller: Weak<Caller>, failure: CloseError) {
-        let mut take = |selects: &dyn Fn(&Weak<Caller>) -> bool| {
-            let taken = self.by_caller.extract_if(.., |(it, _)| selects(it));
-            taken.map(|(_, error)| error).reduce(CloseError::followed_by)
-        };
-        let (orphans, own) = (take(&|it| it.strong_count() == 0), take(&|it| it.ptr_eq(&caller)));
-        self.by_caller.extend(orphans.map(|orphans| (Weak::new(), orphans)));
-        self.by_caller.push((caller, own.unwrap_or_default().followed_by(failure)));
+    fn take_dropped(&mut self, selects: impl Fn(&Weak<Caller>) -> bool) -> Option<CloseError> {
+        let taken = self.dropped.extract_if(.., |(caller, _)| selects(caller));
+        taken.map(|(_, error)| error).reduce(CloseError::followed_by)
+    }
+
+    fn add_dropped(&mut self, caller: &Arc<Caller>, failure: CloseError) {
+        let (caller, orphans) =
+            (Arc::downgrade(caller), self.take_dropped(|it| it.strong_count() == 0));
+        self.dropped.extend(orphans.map(|orphans| (Weak::new(), orphans)));
+        let own = self.take_dropped(|it| it.ptr_eq(&caller)).unwrap_or_default();
+        self.dropped.push((caller, own.followed_by(failure)));
     }
 
     fn is_warning_due(&mut self, call: &'static str) -> bool {
@@ -280,6 +317,7 @@ impl Failures {
     }
 }
 
+/// Returns a failure whose reason starts with the name of the call.
 fn failure_in(kind: &WriteKind, result: &RequestResult) -> Option<CloseError> {
     let reason = match result {
         Ok(reply) => match reply.output.as_ref()? {
@@ -291,26 +329,14 @@ fn failure_in(kind: &WriteKind, result: &RequestResult) -> Option<CloseError> {
             Output::Error(_) => return None,
         },
         Err(RequestError::NoReply { .. }) => return None,
-        Err(RequestError::Unknown) => {
-            let reason = "the cluster has not answered in time".to_string();
-            return Some(CloseError { failed: 0, unknown: 1, reason });
-        }
+        Err(RequestError::Unknown) => "the cluster has not answered in time".to_string(),
         Err(RequestError::Unavailable { reason } | RequestError::Invalid { reason }) => {
             reason.clone()
         }
         Err(error) => error.to_string(),
     };
-    Some(CloseError { failed: 1, unknown: 0, reason })
-}
-
-impl Receipt {
-    /// Reports the result in a `Pending` that is dropped unread. `was_sent` is false for an error that
-    /// the call itself has found.
-    pub(super) fn report(self, result: &RequestResult, was_sent: bool) {
-        if !was_sent || !self.caller.ledger.has_given_up.load(Ordering::SeqCst) {
-            self.caller.report(self.kind, result, true);
-        }
-    }
+    let unknown = usize::from(matches!(result, Err(RequestError::Unknown)));
+    Some(CloseError { failed: 1 - unknown, unknown, reason: format!("{}: {reason}", kind.name) })
 }
 
 impl NewCommand {
@@ -323,26 +349,21 @@ impl NewCommand {
 }
 
 impl OpenCommand {
-    /// Ends the command. `send` passes the result to the `Pending`, or returns it if this was dropped.
-    pub(crate) fn end(
-        self,
-        result: RequestResult,
-        send: impl FnOnce(RequestResult) -> Result<(), RequestResult>,
-    ) -> Result<(), RequestResult> {
+    /// Ends the command. `send` passes the answer to the `Pending`.
+    #[inline]
+    pub(crate) fn end<T>(self, result: RequestResult, send: impl FnOnce(Answer) -> T) -> T {
         let (caller, ledger) = (&self.0.caller, &self.0.caller.ledger);
         // The caller may read as soon as it has the result, and need not wait then.
         caller.pending.fetch_sub(1, Ordering::SeqCst);
-        let Some(kind) = self.0.kind else { return send(result) };
+        let Some(kind) = self.0.kind else { return send(result.into()) };
         ledger.pending_writes.fetch_sub(1, Ordering::Relaxed);
-        if ledger.is_ending() && result.as_ref().is_err_and(is_failure) {
-            ledger.has_given_up.store(true, Ordering::SeqCst);
-            caller.report(kind, &result, false);
-            return send(result);
+        if result.is_err() && ledger.is_ending() {
+            // The end reports the commands that it gives up, whoever waits for them.
+            if let Some(failure) = failure_in(kind, &result) {
+                ledger.failures.lock().add_dropped(caller, failure);
+            }
+            return send(result.into());
         }
-        send(result).inspect_err(|unread| caller.report(kind, unread, true))
+        send(Answer { unread: caller.hold(kind, &result), result })
     }
-}
-
-fn is_failure(error: &RequestError) -> bool {
-    !matches!(error, RequestError::NoReply { .. })
 }

@@ -13,7 +13,7 @@ use crate::api::callback_guard::{self, Process};
 use crate::api::error::RequestError;
 use crate::api::spin_wait::SpinWait;
 
-use super::ledger::Receipt;
+use super::ledger::Answer;
 use super::reply::{RawReply, Reply, RequestResult};
 
 /// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
@@ -68,30 +68,23 @@ pub struct Pending {
     state: PendingState,
     /// The process that receives the answer.
     process: Process,
-    /// Reports the failure of a write. `None` once the answer was read.
-    receipt: Option<Receipt>,
 }
 
 enum PendingState {
-    Waiting(oneshot::Receiver<RequestResult>),
-    Answered(RequestResult),
+    Waiting(oneshot::Receiver<Answer>),
+    Answered(Answer),
 }
 
 impl Pending {
     /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
     /// sender is dropped, the result is `Unknown`.
-    pub(crate) fn new(receiver: oneshot::Receiver<RequestResult>, process: Process) -> Pending {
-        Pending { state: PendingState::Waiting(receiver), process, receipt: None }
+    pub(crate) fn new(receiver: oneshot::Receiver<Answer>, process: Process) -> Pending {
+        Pending { state: PendingState::Waiting(receiver), process }
     }
 
-    /// Creates a request that has failed before it was sent.
-    pub(crate) fn failed(error: RequestError, receipt: Option<Receipt>) -> Pending {
-        Pending { state: PendingState::Answered(Err(error)), process: Process::current(), receipt }
-    }
-
-    pub(crate) fn with_receipt(mut self, receipt: Option<Receipt>) -> Pending {
-        self.receipt = receipt;
-        self
+    /// Creates a request that has ended before it was sent.
+    pub(crate) fn answered(answer: Answer) -> Pending {
+        Pending { state: PendingState::Answered(answer), process: Process::current() }
     }
 
     /// Blocks until the answer arrives. See [`Pending`] for an example.
@@ -158,8 +151,10 @@ impl Pending {
     /// Returns the answer, which the caller must pass on to the program.
     fn read(&mut self) -> Option<&mut RequestResult> {
         let PendingState::Answered(answer) = &mut self.state else { return None };
-        self.receipt = None;
-        Some(answer)
+        if let Some(unread) = answer.unread.take() {
+            unread.on_read();
+        }
+        Some(&mut answer.result)
     }
 
     /// Returns an error in a forked process, which never receives an answer. Needs a system call,
@@ -178,7 +173,8 @@ impl Pending {
             return true;
         };
         let Some(answer) = receiver.try_recv().transpose() else { return false };
-        self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
+        self.state =
+            PendingState::Answered(answer.unwrap_or_else(|_| Err(RequestError::Unknown).into()));
         true
     }
 
@@ -190,7 +186,9 @@ impl Pending {
         };
         match Pin::new(receiver).poll(context) {
             Poll::Ready(answer) => {
-                self.state = PendingState::Answered(answer.unwrap_or(Err(RequestError::Unknown)));
+                self.state = PendingState::Answered(
+                    answer.unwrap_or_else(|_| Err(RequestError::Unknown).into()),
+                );
                 true
             }
             Poll::Pending => false,
@@ -243,27 +241,10 @@ impl Future for Pending {
     }
 }
 
-impl Drop for Pending {
-    fn drop(&mut self) {
-        let Some(receipt) = self.receipt.take() else { return };
-        match &mut self.state {
-            // A method that receives an answer also reads it, so the request was never sent.
-            PendingState::Answered(answer) => receipt.report(answer, false),
-            PendingState::Waiting(receiver) => {
-                // After this, either the answer is here, or its sender gets it back.
-                receiver.close();
-                if let Ok(Some(answer)) = receiver.try_recv() {
-                    receipt.report(&answer, true);
-                }
-            }
-        }
-    }
-}
-
 impl fmt::Debug for Pending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let answer = match &self.state {
-            PendingState::Answered(answer) => Some(answer.clone().map(RawReply::decode)),
+            PendingState::Answered(answer) => Some(answer.result.clone().map(RawReply::decode)),
             PendingState::Waiting(_) => None,
         };
         f.debug_struct("Pending").field("answer", &answer).finish()
@@ -333,7 +314,7 @@ mod tests {
         RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
     }
 
-    fn pending() -> (oneshot::Sender<RequestResult>, Pending) {
+    fn pending() -> (oneshot::Sender<Answer>, Pending) {
         let (sender, receiver) = oneshot::channel();
         (sender, Pending::new(receiver, Process::current()))
     }
@@ -364,7 +345,7 @@ mod tests {
         let (sender, mut pending) = pending();
         check(&pending);
         assert_eq!(format!("{pending:?}"), "Pending { answer: None }");
-        sender.send(Err(RequestError::Stopped)).unwrap();
+        sender.send(Err(RequestError::Stopped).into()).unwrap();
         assert_eq!(pending.try_reply(), Err(RequestError::Stopped));
         assert_eq!(
             format!("{pending:?}"),
@@ -378,7 +359,7 @@ mod tests {
         assert_eq!(pending.try_reply(), Ok(None));
         assert_eq!(pending.wait_timeout(Duration::ZERO), Ok(None));
         assert_eq!(pending.wait_timeout(Duration::from_millis(1)), Ok(None));
-        sender.send(Ok(raw_reply(4))).unwrap();
+        sender.send(Ok(raw_reply(4)).into()).unwrap();
         assert_eq!(block_on(&mut pending), Ok(reply(4)));
         assert_eq!(block_on(&mut pending), Ok(reply(4)), "polled again after the answer was ready");
         assert_eq!(pending.try_reply(), Ok(Some(reply(4))));
@@ -405,7 +386,7 @@ mod tests {
         let waker = Waker::from(wakes.clone());
         assert!(Pin::new(&mut dropped).poll(&mut Context::from_waker(&waker)).is_pending());
         drop(dropped);
-        assert!(sender.send(Ok(raw_reply(1))).is_err());
+        assert!(sender.send(Ok(raw_reply(1)).into()).is_err());
         assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
         drop(pending());
     }
@@ -419,7 +400,7 @@ mod tests {
         assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
         assert!(Pin::new(&mut pending).poll(&mut context).is_pending());
         assert_eq!(pending.try_reply(), Ok(None));
-        sender.send(Ok(raw_reply(1))).unwrap();
+        sender.send(Ok(raw_reply(1)).into()).unwrap();
         assert_eq!(wakes.0.load(Ordering::SeqCst), 1);
         assert_eq!(pending.wait(), Ok(reply(1)));
     }
@@ -449,7 +430,7 @@ mod tests {
         // Most threads are parked by now, but the test does not depend on it.
         thread::sleep(Duration::from_millis(2));
         for (n, sender, waiting) in answered {
-            sender.send(Ok(raw_reply(n))).unwrap();
+            sender.send(Ok(raw_reply(n)).into()).unwrap();
             assert_eq!(waiting.join().unwrap(), Ok(reply(n)));
         }
         for (_, sender, waiting) in unanswered {
@@ -460,10 +441,10 @@ mod tests {
 
     #[test]
     fn a_thread_reuses_its_waker() {
-        let (requests, node) = crossbeam_channel::unbounded::<oneshot::Sender<RequestResult>>();
+        let (requests, node) = crossbeam_channel::unbounded::<oneshot::Sender<Answer>>();
         let node = thread::spawn(move || {
             for (n, sender) in node.iter().enumerate() {
-                let _ = sender.send(Ok(raw_reply(n as u64)));
+                let _ = sender.send(Ok(raw_reply(n as u64)).into());
             }
         });
         for n in 0..2000 {
@@ -482,7 +463,7 @@ mod tests {
         let _guard = callback_guard::enter();
         assert_eq!(first.wait_timeout(Duration::MAX), Err(RequestError::InCallback));
         assert_eq!(first.try_reply(), Ok(None), "the request continues");
-        sender.send(Ok(raw_reply(1))).unwrap();
+        sender.send(Ok(raw_reply(1)).into()).unwrap();
         assert_eq!(first.wait(), Ok(reply(1)), "an existing answer is returned");
         let (_sender, second) = pending();
         assert_eq!(second.wait(), Err(RequestError::InCallback));

@@ -504,7 +504,7 @@ mod tests {
     #[should_panic(expected = "after it had returned its answer")]
     fn waiting_for_an_answer_that_was_already_returned_panics() {
         let (sender, receiver) = oneshot::channel();
-        sender.send(Ok(RawReply::new(1, 1, None))).unwrap();
+        sender.send(Ok(RawReply::new(1, 1, None)).into()).unwrap();
         let pending = Pending::new(receiver, Process::current());
         let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
         let answer = Pin::new(&mut reply).poll(&mut Context::from_waker(std::task::Waker::noop()));

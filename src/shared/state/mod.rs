@@ -515,7 +515,7 @@ mod tests {
         };
         let page = |state: &Shared, last: Option<&v2::Page>| {
             let (after, base, pinned_at) =
-                last.map_or((0, 0, None), |it| (it.after, it.base, it.pinned_at));
+                last.map_or((0, 0, Some(0)), |it| (it.after, it.base, it.pinned_at));
             let query =
                 v2::Query::Changes { map: "m".into(), prefix: "".into(), after, base, pinned_at };
             let Watch::Answer(answer) = state.read(query.into(), true) else { panic!("no page") };

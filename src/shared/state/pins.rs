@@ -60,9 +60,12 @@ impl Pins {
     ) -> bool {
         let mut pins = self.0.lock();
         drop_idle(&mut pins);
+        if pins.len() >= MAX_PINS {
+            return false;
+        }
         let room = MAX_STATE_BYTES - pins.iter().map(|pin| pin.bytes).sum::<usize>();
         let add = |sum: usize, change| Some(sum + cost_in_page(change)).filter(|sum| *sum <= room);
-        let Some(bytes) = changes().try_fold(0, add).filter(|_| pins.len() < MAX_PINS) else {
+        let Some(bytes) = changes().try_fold(0, add) else {
             return false;
         };
         let changes = changes().cloned().collect();
