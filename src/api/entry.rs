@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
-use serde_core::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::types::encoding::content::{self, Content};
@@ -189,7 +189,7 @@ impl Entry {
         match self.content() {
             Content::Json(json) => serde_json::from_str(json),
             Content::Bytes(_) => {
-                Err(serde_core::de::Error::custom("the entry contains bytes, not JSON"))
+                Err(serde::de::Error::custom("the entry contains bytes, not JSON"))
             }
         }
     }

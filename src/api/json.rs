@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use serde_core::{Serialize, Serializer};
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::api::error::RequestError;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use log::Level;
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::api::client::Request;

@@ -259,7 +259,7 @@ impl RaftNode {
 
     /// Sends a request to the cluster. Never blocks.
     ///
-    /// Any value that implements [`Serialize`](serde_core::Serialize) is a command to commit. See
+    /// Any value that implements [`Serialize`](serde::Serialize) is a command to commit. See
     /// [`Request`] for the other kinds of requests. The node forwards the request to the leader,
     /// and sends it again after a packet loss or a change of the leader. The command is committed
     /// at most once. You can block on the returned [`Pending`], poll it, await it or drop it. If

@@ -4,8 +4,8 @@ use std::convert::identity;
 use std::fmt;
 use std::time::Duration;
 
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
 use super::claim::Release;

@@ -1,7 +1,7 @@
 //! Converts the values of the program to JSON and back.
 
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::Codec;
 

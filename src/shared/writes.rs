@@ -1,7 +1,7 @@
 //! The calls that write, and the replies with which the state machine refuses them. The ledger needs
 //! this for the results that the program drops.
 
-use serde_core::de::{DeserializeOwned, IgnoredAny};
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::api::client::ledger::WriteKind;
 

@@ -160,7 +160,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_core::Serialize;
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::api::callback_guard;

@@ -16,8 +16,8 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
 use crate::api::config;
@@ -38,7 +38,7 @@ pub(crate) use self::reply::{RawReply, RequestResult};
 /// A request to the cluster: a command, a query, a lookup, a membership change, a leadership
 /// transfer or a comparison of the states.
 ///
-/// Every value that implements [`Serialize`](serde_core::Serialize) is a command:
+/// Every value that implements [`Serialize`](serde::Serialize) is a command:
 /// `client_request(json!({"val": 1}))` or `client_request(MyCommand::Add(1))`. Creating a request
 /// never blocks and never fails. If the value cannot be encoded, `client_request` returns
 /// [`RequestError::Invalid`], and nothing is committed.

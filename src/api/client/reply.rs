@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_core::{Deserialize, de};
+use serde::{Deserialize, de};
 use serde_json::Value;
 
 use crate::api::error::RequestError;

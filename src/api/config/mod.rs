@@ -36,7 +36,7 @@ use std::{fmt, io};
 use crossbeam_channel::Receiver;
 use log::Level;
 use parking_lot::Mutex;
-use serde_core::de::{self, Deserialize, Deserializer};
+use serde::de::{self, Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 
 use crate::api::entry::Entry;

@@ -1,7 +1,7 @@
 //! The commands and queries of format 1, which all releases read.
 
-use serde_core::de::{Deserialize, Deserializer, Error};
-use serde_core::ser::{Serialize, Serializer};
+use serde::de::{Deserialize, Deserializer, Error};
+use serde::ser::{Serialize, Serializer};
 use serde_json::{Value, from_value};
 
 use super::v2::Change;

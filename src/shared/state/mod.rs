@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use serde_core::de::Deserialize;
+use serde::de::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Topic, Watch};

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufWriter, Write};
 
-use serde_core::de::{Deserialize, IgnoredAny};
+use serde::de::{Deserialize, IgnoredAny};
 
 use crate::shared::StructureKind;
 use crate::shared::format::v2::Job;
@@ -136,7 +136,7 @@ type Format1Claim<T> =
     (ClaimId, bool, Text, Option<Text>, Option<T>, u64, Option<u64>, Option<(u64, Text)>);
 
 /// Lists the fields of maps, items and timers in order.
-fn to_format_1(saved: Saved) -> Format1<impl serde_core::Serialize, (u64, Option<u64>)> {
+fn to_format_1(saved: Saved) -> Format1<impl serde::Serialize, (u64, Option<u64>)> {
     let Saved { revision, has_ticks, sessions, counters, maps, jobs, claims, .. } = saved;
     let timer = |timer: Option<Timer>| timer.map(|it| (it.length_ms, it.end_ms));
     let map = |SavedMap { name, horizon, items }| {

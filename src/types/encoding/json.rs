@@ -4,10 +4,8 @@ use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, Write};
 
-use serde_core::Serialize;
-use serde_core::de::{
-    self, Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor,
-};
+use serde::Serialize;
+use serde::de::{self, Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 

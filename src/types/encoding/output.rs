@@ -5,8 +5,8 @@
 //! therefore stay JSON text until they reach the thread of the client.
 
 use bytes::Bytes;
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use smallvec::SmallVec;
 
@@ -91,7 +91,7 @@ impl Output {
                 serde_json::from_slice(&text.0).or_else(|_| T::deserialize(&text.to_value()?))
             }
             Output::Bytes(text) => serde_json::from_slice(text),
-            Output::Error(reason) => Err(serde_core::de::Error::custom(reason)),
+            Output::Error(reason) => Err(serde::de::Error::custom(reason)),
         }
     }
 

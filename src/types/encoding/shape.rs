@@ -6,7 +6,7 @@
 
 use std::any::type_name;
 
-use serde_core::ser::{self, Error as _, Serialize, Serializer};
+use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::{Error, Result};
 use twox_hash::XxHash64;
 

@@ -13,8 +13,8 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
-use serde_core::Serialize;
-use serde_core::de::DeserializeOwned;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::json;
