@@ -230,6 +230,7 @@ pub mod bindings {
     pub use crate::runtime::exit::{END_LIMIT, finish_process};
     pub use crate::runtime::node::stop_all;
     use crate::shared::{Operation, SharedClient};
+    pub use crate::types::encoding::output::Output;
     use crate::{CloseError, Pending, RaftNode, Remote, Request, RequestError};
 
     type Sent = Result<Pending, RequestError>;

@@ -61,7 +61,6 @@ impl From<shared::Error> for Failure {
             shared::Error::TimedOut => Failure::new("timed_out", error),
             shared::Error::Lost => Failure::new("lost", error),
             shared::Error::Limit(_) => Failure::new("too_large", error),
-            shared::Error::NoTicks => Failure::new("refused", error),
             shared::Error::Conflict { ref map, ref key, version, .. } => {
                 let details = Details::Conflict { map: map.clone(), key: key.clone(), version };
                 Failure { details: Some(Box::new(details)), ..Failure::new("conflict", &error) }

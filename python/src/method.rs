@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kontiki::Request;
-use kontiki::bindings::{WriteKind, send_to_node, send_to_remote};
+use kontiki::bindings::{Output, WriteKind, send_to_node, send_to_remote};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use serde::de::IgnoredAny;
@@ -28,7 +28,8 @@ fn write_kind(name: &str) -> &'static WriteKind {
 }
 
 /// Describes the exception in a reply, which has the format of `kontiki_raft._outcome`.
-fn refusal(outcome: &[u8]) -> Option<String> {
+fn refusal(reply: &Output) -> Option<String> {
+    let Output::Bytes(outcome) = reply else { return None };
     outcome.starts_with(b"[\"").then_some(())?;
     let (_, class, arguments, _): (IgnoredAny, String, &RawValue, IgnoredAny) =
         serde_json::from_slice(outcome).ok()?;

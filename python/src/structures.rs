@@ -134,6 +134,7 @@ impl Structures {
                 (SharedClient::remote(remote.get().client()?), remote.get().keep_open.clone())
             }
         };
+        client = client.for_json_text();
         if let Some(seconds) = lease {
             client = client.lease(duration(seconds)?);
         }

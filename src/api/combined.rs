@@ -18,7 +18,7 @@ use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::replicated::{Replicated, Restorable};
 use crate::api::state_machine::sealed::Internal;
-use crate::api::state_machine::{CommandCheck, StateMachine, StateView};
+use crate::api::state_machine::{CommandCheck, ReadResult, StateMachine, StateView};
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::output::Output;
@@ -151,8 +151,8 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         self.receiver_of_query(query).query(query)
     }
 
-    fn try_query(&self, query: &Value, token: Internal) -> Result<Value, BoxError> {
-        self.receiver_of_query(query).try_query(query, token)
+    fn read(&self, query: &Value, may_wait: bool, token: Internal) -> ReadResult {
+        self.receiver_of_query(query).read(query, may_wait, token)
     }
 
     fn watch(&self, query: &Value) -> Result<Watch, BoxError> {

@@ -28,6 +28,8 @@ pub struct Entry {
     program_version: u32,
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
+    /// Whether this node has sent the command, and so passes its reply on.
+    is_own: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -95,7 +97,8 @@ impl Entry {
         value: Range<usize>,
     ) -> Entry {
         let (id, value) = (ByteRange::new(id), ByteRange::new(value));
-        Entry { index, term, program_version: 0, feature_level: u32::MAX, payload, id, value }
+        let (program_version, feature_level, is_own) = (0, u32::MAX, true);
+        Entry { index, term, program_version, feature_level, is_own, payload, id, value }
     }
 
     /// Sets the program version, for tests of a [`StateMachine`](crate::StateMachine).
@@ -115,6 +118,14 @@ impl Entry {
     /// from [`new`](Entry::new), and may do so for the entry in a [`Status`](crate::Status).
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    pub(crate) fn is_own(&self) -> bool {
+        self.is_own
+    }
+
+    pub(crate) fn with_origin(self, is_own: bool) -> Entry {
+        Entry { is_own, ..self }
     }
 
     pub(crate) fn with_feature_level(self, feature_level: u32) -> Entry {

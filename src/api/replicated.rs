@@ -20,7 +20,7 @@ use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
-use crate::api::state_machine::{CommandCheck, StateMachine, StateView, Undecodable};
+use crate::api::state_machine::{CommandCheck, ReadResult, StateMachine, StateView, Undecodable};
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::content::excerpt;
@@ -135,6 +135,16 @@ pub trait Replicated: Restorable + Send + 'static {
     /// By default, answers at once like [`on_query`](Replicated::on_query).
     fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
         self.on_query(query).map(Watch::Answer)
+    }
+
+    /// Calls `on_watch` if the request `may_wait`, and otherwise `on_query`.
+    #[doc(hidden)]
+    fn on_read(&self, query: &Value, may_wait: bool, _: Internal) -> ReadResult {
+        Ok(if may_wait {
+            self.on_watch(query)?.into_output()
+        } else {
+            Ok(Output::Json(self.on_query(query)?))
+        })
     }
 
     /// Returns the topics that have changed since the last call. See [`Watch`].
@@ -507,12 +517,12 @@ impl<M: Replicated> StateMachine for M {
     }
 
     fn query(&self, query: &Value) -> Value {
-        let state = self.try_query(query, Internal(()));
+        let state = self.on_query(query);
         state.unwrap_or_else(|error| json!({ "error": error.to_string() }))
     }
 
-    fn try_query(&self, query: &Value, _: Internal) -> Result<Value, BoxError> {
-        Replicated::on_query(self, query)
+    fn read(&self, query: &Value, may_wait: bool, token: Internal) -> ReadResult {
+        self.on_read(query, may_wait, token)
     }
 
     fn watch(&self, query: &Value) -> Result<Watch, BoxError> {

@@ -22,6 +22,9 @@ pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> 
 /// decode it.
 pub(crate) type CommandCheck = Arc<dyn Fn(&[u8]) -> Result<u32, BoxError> + Send + Sync>;
 
+/// The answer to a query, or the topic for which a watch waits.
+pub(crate) type ReadResult = Result<Result<Output, Topic>, BoxError>;
+
 /// The error of `StateMachine::apply_entry` for a command that cannot be decoded. The state has not
 /// changed.
 #[derive(Debug)]
@@ -153,10 +156,15 @@ pub trait StateMachine: Any + Send {
         None
     }
 
-    /// Calls `query`. Typed state machines can return an error.
+    /// Calls `watch` if the request `may_wait`, and otherwise `query`. Typed state machines can return
+    /// bytes or an error.
     #[doc(hidden)]
-    fn try_query(&self, query: &Value, _: sealed::Internal) -> Result<Value, BoxError> {
-        Ok(self.query(query))
+    fn read(&self, query: &Value, may_wait: bool, _: sealed::Internal) -> ReadResult {
+        Ok(if may_wait {
+            self.watch(query)?.into_output()
+        } else {
+            Ok(Output::Json(self.query(query)))
+        })
     }
 
     /// Returns the type of this state machine and its name.

@@ -4,6 +4,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use serde_json::Value;
 
+use crate::types::encoding::output::Output;
+
 /// The result of [`Replicated::on_watch`](crate::Replicated::on_watch).
 ///
 /// A watch is a query that can wait. It names the [`Topic`] for which it waits, and the node checks
@@ -56,6 +58,15 @@ pub enum Watch {
     Answer(Value),
     /// Checks the query again after this topic has changed, or a snapshot was restored.
     Wait(Topic),
+}
+
+impl Watch {
+    pub(crate) fn into_output(self) -> Result<Output, Topic> {
+        match self {
+            Watch::Answer(answer) => Ok(Output::Json(answer)),
+            Watch::Wait(topic) => Err(topic),
+        }
+    }
 }
 
 /// Identifies a part of the state for which a [`Watch`] can wait.

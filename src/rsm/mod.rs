@@ -102,7 +102,6 @@ use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
-use crate::api::watch::Watch;
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state::at_feature_level;
@@ -299,13 +298,19 @@ impl AgreedState {
     }
 
     /// Makes the command in the current entry the newest one.
-    fn set_newest(&mut self, payload: &Bytes, command: &Command<'_>, feature_level: u32) {
+    fn set_newest(
+        &mut self,
+        payload: &Bytes,
+        command: &Command<'_>,
+        feature_level: u32,
+        is_own: bool,
+    ) {
         let payload = payload.clone();
         // Dropping the previous entry first lets the compiler build the new one in its place.
         self.newest = None;
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
-        let entry = entry.with_program_version(self.program_version);
+        let entry = entry.with_program_version(self.program_version).with_origin(is_own);
         self.newest = Some(entry.with_feature_level(feature_level));
     }
 
@@ -576,8 +581,10 @@ impl ReplicatedState {
                         reason: format!("the query is not valid JSON: {error}"),
                     })?;
                 let _call = self.callback_monitor.enter(Callback::Query, self.state.applied.0);
-                let answer = state_machine.try_query(&query, Internal(()));
-                Output::Json(answer.map_err(|it| RequestError::Invalid { reason: it.to_string() })?)
+                let answer = state_machine.read(&query, false, Internal(()));
+                let answer =
+                    answer.map_err(|it| RequestError::Invalid { reason: it.to_string() })?;
+                answer.unwrap_or(Output::Json(Value::Null))
             }
             None => self.newest().map_or(Output::Json(Value::Null), Entry::to_output),
         };
@@ -591,9 +598,9 @@ impl ReplicatedState {
         let (index, term) = self.applied_entry();
         let _call = self.callback_monitor.enter(Callback::Query, index.0);
         let parsed = serde_json::from_slice(query).map_err(BoxError::from);
-        match parsed.and_then(|query| state_machine.watch(&query)) {
-            Ok(Watch::Answer(answer)) => Some(Ok(reply(index.0, term, Some(Output::Json(answer))))),
-            Ok(Watch::Wait(topic)) => {
+        match parsed.and_then(|query| state_machine.read(&query, true, Internal(()))) {
+            Ok(Ok(answer)) => Some(Ok(reply(index.0, term, Some(answer)))),
+            Ok(Err(topic)) => {
                 self.watches.add(topic, number, query);
                 None
             }
@@ -785,7 +792,7 @@ impl ReplicatedState {
             // The node ends the command when it sees the new floor (`own_floor`).
             IdCheck::Stale => return self.state.sessions.skip(slot, seq, &mut self.state.values),
         };
-        self.state.set_newest(payload, command, self.feature_level);
+        self.state.set_newest(payload, command, self.feature_level, is_own);
         let output = self.call_state_machine(command.is_checked);
         if self.failure.is_some() {
             return;

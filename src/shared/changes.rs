@@ -6,8 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::connection::{Connection, Wait};
 use super::error::Error;
-use super::format::v2::{Change, Page};
-use super::format::{Query, Text, v1, v2};
+use super::format::{Change, Page, Query, Text};
 use super::value::decode_value;
 
 /// A value in a [`Map`](super::Map).
@@ -96,15 +95,6 @@ impl Pages {
     }
 }
 
-/// Reads all keys at once after version 0, and otherwise waits for a change.
-async fn ask_or_wait<T: DeserializeOwned>(
-    wait: &Wait,
-    query: Query,
-    after: u64,
-) -> Result<Option<T>, Error> {
-    if after == 0 { wait.connection.ask(query).await.map(Some) } else { wait.round(&query).await }
-}
-
 impl Watcher {
     pub async fn changes<V: DeserializeOwned>(self, mut since: u64) -> Result<Changes<V>, Error> {
         let wait = self.connection.start_wait()?;
@@ -112,7 +102,7 @@ impl Watcher {
             let (cluster_changes, time) = (self.connection.cluster_changes(), wait.check_time());
             let read = self.read(&wait, since).await;
             if self.connection.cluster_changes() != cluster_changes {
-                // Below feature level 3, the versions of a restored cluster stand for other writes.
+                // The versions of another cluster stand for other writes.
                 since = 0;
                 continue;
             }
@@ -140,33 +130,26 @@ impl Watcher {
             if since == 0 { check_read_time() } else { check_watch_time() }?;
             let (map, prefix, pinned_at) =
                 (self.map.clone(), prefix.clone(), pinned_at.or(Some(0)));
-            let query = v2::Query::Changes { map, prefix, after, base, pinned_at }.into();
+            let query = Query::Changes { map, prefix, after, base, pinned_at };
             let Some(next) = connection.try_ask(&query).await? else { return Ok(Some(all)) };
             page = next;
         }
     }
 
+    /// Reads all keys at once after version 0, and otherwise waits for a change.
     async fn first_page(&self, wait: &Wait, after: u64) -> Result<Option<Page>, Error> {
         let (map, base) = (self.map.clone(), 0);
-        let key = match &self.keys {
-            Keys::One(key) => Some(key.clone()),
-            Keys::Prefix(prefix) if prefix.is_empty() => None,
+        let query = match &self.keys {
+            Keys::One(key) => Query::KeyChanges { map, key: key.clone(), after, base },
             Keys::Prefix(prefix) => {
-                let (prefix, pinned_at) = (prefix.clone(), Some(0));
-                let query = v2::Query::Changes { map, prefix, after, base, pinned_at };
-                return ask_or_wait(wait, query.into(), after).await;
+                Query::Changes { map, prefix: prefix.clone(), after, base, pinned_at: Some(0) }
             }
         };
-        let query = v1::Query::Changes { map, key, after, base };
-        let page: Option<v1::Page> = ask_or_wait(wait, query.into(), after).await?;
-        Ok(page.map(|(is_reset, after, base, has_more, items)| Page {
-            is_reset,
-            after,
-            base,
-            has_more,
-            items,
-            pinned_at: None,
-        }))
+        if after == 0 {
+            wait.connection.ask(query).await.map(Some)
+        } else {
+            wait.round(&query).await
+        }
     }
 
     fn decode<V: DeserializeOwned>(&self, pages: Pages) -> Result<Changes<V>, Error> {

@@ -17,7 +17,7 @@ use crate::{Client, Status, monotonic_time};
 
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{ClaimId, Command, v1, v2};
+use super::format::{Action, ClaimId, End};
 use super::state::Shared;
 use super::tenure::{Limits, Tenure};
 
@@ -32,8 +32,6 @@ pub(super) struct Claim {
     member_token: Option<u64>,
     /// A forked child does not own the claim of its parent.
     process_id: u32,
-    /// Whether its last command had format 2.
-    is_format_2: AtomicBool,
     /// Whether a transaction has removed its job, so that it needs no release.
     is_done: AtomicBool,
     /// Whether the program has received it.
@@ -42,25 +40,6 @@ pub(super) struct Claim {
     polls: AtomicU64,
     tenure: Mutex<Tenure>,
     waiters: Mutex<Waiters>,
-}
-
-/// The way in which a claim ends.
-#[derive(Clone, Copy)]
-pub(super) enum Release {
-    Done,
-    NotDone,
-    /// The program has not received the claim, so a job counts no attempt.
-    Unused,
-}
-
-impl Release {
-    pub fn command(self, claim: &Claim) -> Command {
-        let id = claim.id;
-        match self {
-            Release::Unused if claim.is_format_2() => v2::Action::Withdraw { id }.into(),
-            _ => v1::Action::Release { id, is_done: matches!(self, Release::Done) }.into(),
-        }
-    }
 }
 
 /// The futures that wait for the loss, by their numbers.
@@ -96,7 +75,6 @@ impl Claim {
             connection,
             member_token,
             process_id: std::process::id(),
-            is_format_2: AtomicBool::new(false),
             is_done: AtomicBool::new(false),
             is_started: AtomicBool::new(false),
             polls: AtomicU64::new(0),
@@ -111,12 +89,8 @@ impl Claim {
         self.member_token.is_none()
     }
 
-    pub fn is_format_2(&self) -> bool {
-        self.is_format_2.load(Ordering::Relaxed)
-    }
-
-    pub fn set_format_2(&self, is_format_2: bool) {
-        self.is_format_2.store(is_format_2, Ordering::Relaxed);
+    pub fn release_command(&self, end: End) -> Action {
+        Action::Release { id: self.id, end }
     }
 
     /// Counts a poll of the wait, and returns its number.
@@ -132,9 +106,9 @@ impl Claim {
         self.is_started.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the release for a claim that the program has not finished.
-    pub fn unfinished(&self) -> Release {
-        if self.is_started.load(Ordering::Relaxed) { Release::NotDone } else { Release::Unused }
+    /// Returns the end of a claim that the program has not finished.
+    pub fn unfinished(&self) -> End {
+        if self.is_started.load(Ordering::Relaxed) { End::NotDone } else { End::Unused }
     }
 
     /// Records that a release follows, and wakes the futures of `lost`.
@@ -222,7 +196,7 @@ impl Releasable for Claim {
     }
 
     fn release(&self) {
-        drop(self.connection.send(Tracking::Claim, Ok(&self.unfinished().command(self))));
+        drop(self.connection.send(Tracking::Claim, Ok(self.release_command(self.unfinished()))));
     }
 }
 
@@ -235,40 +209,20 @@ impl Drop for Claim {
     }
 }
 
-/// Renews the leases of claims of format 2, or that of one claim of format 1. It does not wait behind
-/// the client's other requests.
+/// Renews leases. It does not wait behind the client's other requests.
 pub(super) async fn renew(connection: &Connection, claims: Vec<Arc<Claim>>) -> Result<(), Error> {
     let (connection, sent_at) = (connection.urgent(), monotonic_time());
-    let exist = match &claims[..] {
-        [claim] if !claim.is_format_2() => {
-            vec![connection.command(v1::Action::Renew { id: claim.id }).await?]
-        }
-        _ => {
-            let ids = claims.iter().map(|claim| claim.id).collect();
-            connection.command(v2::Action::Renew { ids }).await?
-        }
-    };
+    let ids = claims.iter().map(|claim| claim.id).collect();
+    let exist: Vec<bool> = connection.command(Action::Renew { ids }).await?;
     claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
     Ok(())
 }
 
 /// Confirms claims of a member with one linearizable read, which writes nothing to the log.
-pub(super) async fn confirm(
-    connection: Connection,
-    member: Client<Shared>,
-    claims: Vec<Arc<Claim>>,
-) -> Result<(), Error> {
+pub(super) async fn confirm(member: Client<Shared>, claims: Vec<Arc<Claim>>) -> Result<(), Error> {
     let (sent_at, ids) = (monotonic_time(), Vec::from_iter(claims.iter().map(|claim| claim.id)));
-    let name = member.node().check_committed_entry().node;
-    let read = move |state: &Shared| {
-        (Vec::from_iter(ids.into_iter().map(|id| state.has_claim(id))), state.lacks_delay(&name))
-    };
-    let (exist, lacks_delay) = member.detached().query(read).await?;
+    let read = move |state: &Shared| Vec::from_iter(ids.into_iter().map(|id| state.has_claim(id)));
+    let exist = member.detached().query(read).await?;
     claims.iter().zip(exist).for_each(|(claim, exists)| claim.on_reply(exists, sent_at));
-    // A lock can be held since before an upgrade, when the session could not state its delay.
-    let join = connection.join_command(&member.node().check_committed_entry());
-    if lacks_delay && join.is_format_2() {
-        drop(connection.detached().send(Tracking::Claim, Ok(&join)));
-    }
     Ok(())
 }

@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use crate::api::client::ledger::Tracking;
 use crate::monotonic_time;
 
 use super::attention::attend;
-use super::claim::{self, Claim, Release};
-use super::connection::{Connection, Wait, is_refused, millis};
+use super::claim::{self, Claim};
+use super::connection::{Connection, Wait, millis};
 use super::error::Error;
-use super::format::v2::{ClaimState, Holder, Target};
-use super::format::{ClaimId, Command, Text, v1, v2};
+use super::format::{Action, ClaimState, End, Holder, Query, Target, Text};
 use super::keeper::{self, Duty};
 use super::operation::Operation;
 use super::tenure::{Limits, Start};
@@ -31,20 +29,29 @@ pub(super) struct Claimer {
     pub lease: Option<Duration>,
     pub has_lock_delay: bool,
     pub label: Text,
+    /// Whether a value is read back before it is written. JSON text needs no such check.
+    pub checks_values: bool,
     state: Arc<Mutex<ClaimerState>>,
 }
 
 #[derive(Default)]
 struct ClaimerState {
-    /// The last command that has joined, and the number of the session in its reply.
-    session: Option<(Command, u64)>,
+    /// The number of the session of the member.
+    session: Option<u64>,
     /// The queue of the thread, which starts with the first claim.
     keeper: Option<Sender<Duty>>,
 }
 
 impl Claimer {
     pub fn new(connection: Connection, lease: Option<Duration>, label: Text) -> Claimer {
-        Claimer { connection, lease, has_lock_delay: true, label, state: Arc::default() }
+        Claimer {
+            connection,
+            lease,
+            has_lock_delay: true,
+            label,
+            checks_values: true,
+            state: Arc::default(),
+        }
     }
 
     /// Waits until a claim is granted. Without `may_wait`, a lock that has an owner causes `TimedOut`
@@ -80,7 +87,9 @@ impl Claimer {
         wait: &Wait,
     ) -> Result<Option<ClaimState>, Error> {
         let has_lease = owned.claim.has_lease();
-        let Some(reply) = self.send_claim(&owned.claim, (target, holder), wait).await? else {
+        let (id, label) = (owned.claim.id, Some(self.label.clone()));
+        let claim = Action::Claim { id, target: target.clone(), holder, label };
+        let Some(reply) = wait.connection.try_command::<Option<ClaimState>>(claim).await? else {
             (self.state.lock().session, owned.is_gone) = (None, true);
             return Ok(None);
         };
@@ -92,13 +101,10 @@ impl Claimer {
         if has_lease {
             owned.keep();
         }
-        if state.token.is_none() {
-            if matches!(target, Target::Lock { may_wait: false, .. }) {
-                return Err(Error::TimedOut);
-            }
-            let Some(granted) = owned.wait_for_grant(state.ticket, wait).await? else {
-                return Ok(None);
-            };
+        // If another node has received the command first, the reply lacks the job.
+        if state.token.is_none() || matches!(target, Target::Job { .. }) && state.job.is_none() {
+            let query = Query::Claim { id, ticket: state.ticket };
+            let Some(granted) = wait.until(&query).await? else { return Ok(None) };
             state = granted;
         }
         if !has_lease {
@@ -111,36 +117,6 @@ impl Claimer {
         Ok(owned.start(wait).await?.then_some(state))
     }
 
-    /// Sends a claim in the newest format that the cluster accepts. Returns `None` if the session has
-    /// ended, and `Some(None)` if the claim would have to wait and may not.
-    async fn send_claim(
-        &self,
-        claim: &Claim,
-        (target, holder): (&Target, Holder),
-        Wait { connection, .. }: &Wait,
-    ) -> Result<Option<Option<ClaimState>>, Error> {
-        let (id, label) = (claim.id, self.label.clone());
-        let old = in_format_1(id, target, &holder);
-        let send_new = || {
-            claim.set_format_2(true);
-            connection.try_command(v2::Action::Claim { id, target: target.clone(), holder, label })
-        };
-        let Some(old) = old else { return send_new().await };
-        if connection.may_have_format_2().await? {
-            match send_new().await {
-                Err(error) if is_refused(&error) => claim.set_format_2(false),
-                result => return result,
-            }
-        }
-        // A claim of format 1 is always queued.
-        if let Target::Lock { name, may_wait: false, .. } = target
-            && !connection.ask::<Value>(v1::Query::Owner { lock: name.clone() }).await?.is_null()
-        {
-            return Ok(Some(None));
-        }
-        Ok(connection.try_command(old).await?.map(|state| Some(from_format_1(state))))
-    }
-
     /// Returns the lease, or waits for a session of the member and returns it with its fencing token.
     async fn holder(&self, wait: &Wait) -> Result<(Holder, Option<u64>), Error> {
         let (None, Some(member)) = (self.lease, self.connection.as_member()) else {
@@ -150,12 +126,10 @@ impl Claimer {
         let check_time = wait.connection.timer();
         loop {
             let status = member.node().check_committed_entry();
-            // The command changes when the node learns of feature level 3.
-            let join = self.connection.join_command(&status);
-            let known = self.state.lock().session.clone().filter(|(sent, _)| *sent == join);
+            let known = self.state.lock().session;
             match (known, status.fencing_token) {
                 // The member is up after the start of the session, so its failure will end it.
-                (Some((_, session)), Some(token)) => {
+                (Some(session), Some(token)) => {
                     return Ok((Holder::Member { name: status.node.into(), session }, Some(token)));
                 }
                 (Some(_), None) => {
@@ -164,8 +138,10 @@ impl Claimer {
                     wait.connection.pause().await?;
                 }
                 (None, _) => {
-                    let session = wait.connection.command(join.clone()).await?;
-                    self.state.lock().session = Some((join, session));
+                    let delay_ms = Some(millis(self.connection.member_limits.total()));
+                    let join = Action::Join { member: status.node.into(), delay_ms };
+                    let session = wait.connection.command(join).await?;
+                    self.state.lock().session = Some(session);
                 }
             }
         }
@@ -189,20 +165,6 @@ impl Claimer {
     }
 }
 
-/// Returns `None` if only format 2 can express the claim.
-fn in_format_1(id: ClaimId, target: &Target, holder: &Holder) -> Option<v1::Action> {
-    let holder = v1::Holder(holder.clone());
-    match target.clone() {
-        Target::Lock { name, value: None, .. } => Some(v1::Action::Lock { id, name, holder }),
-        Target::Job { queue, max_attempts: None } => Some(v1::Action::Take { id, queue, holder }),
-        _ => None,
-    }
-}
-
-fn from_format_1((ticket, token, job): v1::ClaimState) -> ClaimState {
-    ClaimState { ticket, token, job, attempts: 0, delay_ms: 0 }
-}
-
 /// A claim that may exist in the cluster. It is released on drop.
 pub(super) struct OwnedClaim {
     pub claim: Arc<Claim>,
@@ -219,34 +181,16 @@ impl OwnedClaim {
         let _ = self.keeper.send(Duty::Keep(Arc::clone(&self.claim)));
     }
 
-    /// Returns `None` if the claim has ended.
-    async fn wait_for_grant(&self, ticket: u64, wait: &Wait) -> Result<Option<ClaimState>, Error> {
-        let id = self.claim.id;
-        if self.claim.is_format_2() {
-            return wait.until(&v2::Query::Claim { id, ticket }.into()).await;
-        }
-        let query = v1::Query::Claim { id, ticket, token: None }.into();
-        Ok(wait.until::<Option<_>>(&query).await?.map(from_format_1))
-    }
-
     /// Waits until a former owner that has not released the lock knows of its loss. Its claim had
     /// ended before this client received the grant, so the delay can count from now.
     async fn wait_for_former_owner(
         &self,
         lock: &Text,
-        mut delay_ms: u64,
+        delay_ms: u64,
         wait: &Wait,
     ) -> Result<(), Error> {
         let token = self.token;
-        let query = |known_ms| v2::Query::Delay { lock: lock.clone(), token, known_ms }.into();
-        // A reply of format 1 states no delay, but the level may have risen during the wait.
-        if !self.claim.is_format_2() {
-            delay_ms = match wait.until(&query(None)).await {
-                // A node of release 0.1.0 has answered, so the cluster has no delays yet.
-                Err(error) if is_refused(&error) => 0,
-                result => result?,
-            };
-        }
+        let query = |known_ms| Query::Delay { lock: lock.clone(), token, known_ms };
         if delay_ms == 0 {
             return Ok(());
         }
@@ -276,7 +220,7 @@ impl OwnedClaim {
             }
             let (connection, claim) = (wait.connection.clone(), Arc::clone(&self.claim));
             match connection.as_member().filter(|_| !claim.has_lease()) {
-                Some(member) => claim::confirm(connection, member, vec![claim]).await?,
+                Some(member) => claim::confirm(member, vec![claim]).await?,
                 None => claim::renew(&connection, vec![claim]).await?,
             }
             is_just_confirmed = true;
@@ -300,20 +244,20 @@ impl OwnedClaim {
 
     /// Ends the claim. Fails with `Lost` if it was lost before. Its job is not done then, because
     /// the worker may have stopped for this reason.
-    pub fn release(mut self, release: Release) -> Operation<()> {
+    pub fn release(mut self, end: End) -> Operation<()> {
         if self.claim.is_done() {
             return Operation::lazy(async { Ok(()) });
         }
-        let tracking = match release {
-            Release::Done => Tracking::Write(&writes::DONE),
-            Release::NotDone | Release::Unused => Tracking::Claim,
+        let tracking = match end {
+            End::Done => Tracking::Write(&writes::DONE),
+            End::NotDone | End::Unused => Tracking::Claim,
         };
         if self.time_left().is_zero() {
             let failed = self.connection.start_write(tracking, Err(Error::Lost));
             return Operation::lazy(failed);
         }
         self.claim.start_release();
-        let sent = self.connection.start_write(tracking, Ok(release.command(&self.claim)));
+        let sent = self.connection.start_write(tracking, Ok(self.claim.release_command(end)));
         Operation::lazy(async move {
             let existed = sent.await?;
             self.is_gone = true;
@@ -324,7 +268,7 @@ impl OwnedClaim {
     /// Ends a claim that the program has not received.
     async fn withdraw(&mut self, connection: &Connection) {
         self.claim.start_release();
-        let command = Release::Unused.command(&self.claim);
+        let command = self.claim.release_command(End::Unused);
         if !self.is_gone && connection.command::<bool>(command).await.is_ok() {
             self.is_gone = true;
         }

@@ -8,8 +8,7 @@ use crate::{RaftNode, Remote};
 use super::claimer::Claimer;
 use super::connection::Connection;
 use super::counter::Counter;
-use super::format::v2::{Listing, Query};
-use super::format::{MAX_LABEL_BYTES, Text};
+use super::format::{Listing, MAX_LABEL_BYTES, Query, Text};
 use super::listing::Structure;
 use super::lock::Lock;
 use super::map::Map;
@@ -80,6 +79,14 @@ impl SharedClient {
     pub fn label(&self, label: impl Into<String>) -> SharedClient {
         let mut claimer = self.0.clone();
         claimer.label = label.into().into();
+        SharedClient(claimer)
+    }
+
+    /// Returns a client that does not read its values back, for values that are JSON text already.
+    #[doc(hidden)]
+    pub fn for_json_text(&self) -> SharedClient {
+        let mut claimer = self.0.clone();
+        claimer.checks_values = false;
         SharedClient(claimer)
     }
 

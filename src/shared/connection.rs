@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,11 @@ use serde::de::DeserializeOwned;
 
 use crate::api::client::ledger::{Tracking, WriteKind};
 use crate::runtime::client_side::ClientSide;
-use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, Status};
+use crate::{Client, Config, PendingReply, RaftNode, Remote, Request, RequestError};
 
 use super::error::Error;
-use super::format::{
-    Command, FORMAT_2_LEVEL, Message, Query, Refusal, Reply, Text, refusal, v1, v2,
-};
+use super::format::{self, Action, Effect, LEVEL, Outcome, Query, Refusal, Reply, refusal};
+use super::legacy;
 use super::operation::Operation;
 use super::state::Shared;
 use super::tenure::Limits;
@@ -30,8 +29,6 @@ const ROUND: Duration = Duration::from_secs(3);
 /// The requests of a wait get at least this time, and three election timeouts, so that an election is
 /// not an outage.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
-/// Time for which a command waits for the first tick, below feature level 3.
-const FIRST_TICK_TIME: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
@@ -63,6 +60,8 @@ pub(super) struct Connection {
     timeout: Option<Duration>,
     /// Number of calls that wait.
     waits: Arc<AtomicUsize>,
+    /// The feature level that a member has reported last. It only rises.
+    member_level: Arc<AtomicU32>,
     min_request_time: Duration,
     /// The limits of claims without a lease.
     pub member_limits: Limits,
@@ -91,6 +90,7 @@ impl Connection {
             endpoint,
             timeout: None,
             waits: Arc::default(),
+            member_level: Arc::default(),
             min_request_time: MIN_REQUEST_TIME.max(election_time * 3),
             member_limits: Limits::of_member(election_time, config.failure_detection_time()),
         }
@@ -150,30 +150,13 @@ impl Connection {
     /// Returns a level that the cluster has reached, or 0 if none is known. It may have a higher one.
     fn feature_level(&self) -> u32 {
         match &self.endpoint {
-            Endpoint::Member(client) => client.node().check_committed_entry().feature_level,
+            Endpoint::Member(_) if self.member_level.load(Ordering::Relaxed) >= LEVEL => LEVEL,
+            Endpoint::Member(client) => {
+                let level = client.node().check_committed_entry().feature_level;
+                self.member_level.store(level, Ordering::Relaxed);
+                level
+            }
             Endpoint::Remote(client) => client.cluster().feature_level(),
-        }
-    }
-
-    /// Returns whether a command of format 2 is worth a try. An old node would count it as a failure.
-    pub async fn may_have_format_2(&self) -> Result<bool, Error> {
-        if self.feature_level() == 0 {
-            // An old node states no level, and refuses this query.
-            let probe = v2::Query::Count { map: Text::default(), prefix: Text::default() };
-            match self.ask::<usize>(probe).await {
-                Err(error) if is_refused(&error) => return Ok(false),
-                answer => answer?,
-            };
-        }
-        Ok(!(1..FORMAT_2_LEVEL).contains(&self.feature_level()))
-    }
-
-    /// Returns the command that starts the session of the member with this status.
-    pub fn join_command(&self, status: &Status) -> Command {
-        let (member, delay_ms) = (status.node.as_str().into(), millis(self.member_limits.total()));
-        match status.feature_level >= FORMAT_2_LEVEL {
-            true => v2::Action::Join { member, delay_ms }.into(),
-            false => v1::Action::Join { member }.into(),
         }
     }
 
@@ -182,12 +165,8 @@ impl Connection {
     }
 
     /// Sends a command once. If it could not be created, the reply has already failed.
-    pub fn send(
-        &self,
-        tracking: Tracking,
-        command: Result<&Command, &Error>,
-    ) -> PendingReply<Reply> {
-        let command = command.map_err(Error::to_string);
+    pub fn send(&self, tracking: Tracking, action: Result<Action, String>) -> PendingReply<Reply> {
+        let command = action.map(|action| legacy::command_at(self.feature_level(), action));
         with_client!(self, client => client.command_as(tracking, command))
     }
 
@@ -196,28 +175,20 @@ impl Connection {
     fn start_command<T: DeserializeOwned>(
         &self,
         tracking: Tracking,
-        command: Result<Command, Error>,
+        action: Result<Action, Error>,
     ) -> impl Future<Output = Result<Option<T>, Error>> + use<T> {
-        let command = command.and_then(|it| it.check_limits().map(|()| it).map_err(Error::Limit));
-        let (mut sent, connection) = (self.send(tracking, command.as_ref()), self.clone());
+        let action = action.and_then(|it| it.check_limits().map(|()| it).map_err(Error::Limit));
+        let failure = action.as_ref().err().cloned();
+        let sent = self.send(tracking, action.map_err(|error| error.to_string()));
+        // The connection keeps the node or the remote client running until the reply has come.
+        let connection = self.clone();
         async move {
-            let mut first_refused_at = None;
-            loop {
-                let (reply, command) = (sent.await, command.as_ref().map_err(Error::clone)?);
-                let (reason, text) = match reply.map_err(|it| explain(it, command.is_format_2()))? {
-                    Ok(it) => return serde_json::from_value(it).map(Some).map_err(invalid_reply),
-                    Err(refusal) => refusal,
-                };
-                match reason.as_str() {
-                    refusal::OLD_SESSION => return Ok(None),
-                    refusal::NO_TICKS => {}
-                    _ => return Err(error_of((reason, text))),
-                }
-                if first_refused_at.get_or_insert_with(Instant::now).elapsed() > FIRST_TICK_TIME {
-                    return Err(Error::NoTicks);
-                }
-                connection.pause().await?;
-                sent = connection.send(tracking, Ok(command));
+            let (reply, _connection) = (sent.await, connection);
+            failure.map_or(Ok(()), Err)?;
+            match format::parse_reply(&reply?.0).map_err(invalid_reply)? {
+                Ok(answer) => Ok(Some(answer)),
+                Err((reason, _)) if reason == refusal::OLD_SESSION => Ok(None),
+                Err(refusal) => Err(error_of(refusal)),
             }
         }
     }
@@ -225,26 +196,23 @@ impl Connection {
     /// Commits a command of a claim. Returns `None` if it names a session that has ended.
     pub async fn try_command<T: DeserializeOwned>(
         &self,
-        command: impl Into<Command>,
+        action: Action,
     ) -> Result<Option<T>, Error> {
-        self.start_command(Tracking::Claim, Ok(command.into())).await
+        self.start_command(Tracking::Claim, Ok(action)).await
     }
 
     /// Commits a command of a claim that names no session.
-    pub async fn command<T: DeserializeOwned>(
-        &self,
-        command: impl Into<Command>,
-    ) -> Result<T, Error> {
-        self.start_write(Tracking::Claim, Ok(command.into())).await
+    pub async fn command<T: DeserializeOwned>(&self, action: Action) -> Result<T, Error> {
+        self.start_write(Tracking::Claim, Ok(action)).await
     }
 
     /// Like `start_command`, for a command that names no session.
     pub fn start_write<T: DeserializeOwned>(
         &self,
         tracking: Tracking,
-        command: Result<Command, Error>,
+        action: Result<Action, Error>,
     ) -> impl Future<Output = Result<T, Error>> + use<T> {
-        let sent = self.start_command(tracking, command);
+        let sent = self.start_command(tracking, action);
         async move { sent.await?.ok_or_else(|| invalid_reply("it refuses a session")) }
     }
 
@@ -252,10 +220,10 @@ impl Connection {
     pub fn write<R: DeserializeOwned + 'static, T: 'static>(
         &self,
         kind: &'static WriteKind,
-        command: Result<impl Into<Command>, Error>,
+        action: Result<Action, Error>,
         finish: fn(R) -> T,
     ) -> Operation<T> {
-        let sent = self.start_write(Tracking::Write(kind), command.map(Into::into));
+        let sent = self.start_write(Tracking::Write(kind), action);
         Operation::lazy(async move { sent.await.map(finish) })
     }
 
@@ -263,23 +231,41 @@ impl Connection {
     pub fn commit_effect(
         &self,
         kind: &'static WriteKind,
-        effect: Result<v2::Effect, Error>,
+        effect: Result<Effect, Error>,
     ) -> Operation<()> {
         let (claims, versions) = Default::default();
-        let action =
-            effect.map(|it| v2::Action::Transaction { claims, versions, effects: vec![it] });
-        self.write(kind, action, drop::<v2::Outcome>)
+        let action = effect.map(|it| Action::Transaction { claims, versions, effects: vec![it] });
+        self.write(kind, action, drop::<Outcome>)
+    }
+
+    /// Sends a query or a watch. Returns `None` if it has no answer yet.
+    async fn read<T: DeserializeOwned>(
+        &self,
+        query: &Query,
+        may_wait: bool,
+    ) -> Result<Option<T>, Error> {
+        fn request(query: &impl serde::Serialize, may_wait: bool) -> Request {
+            if may_wait { Request::watch(query) } else { Request::query(query) }
+        }
+        let request = match legacy::query_at(self.feature_level(), query) {
+            Some(query) => request(&query, may_wait),
+            None => request(&query.envelope(), may_wait),
+        };
+        let answer = with_client!(self, client => client.read_output(request)).await?;
+        let answer = answer.ok_or("it is nested too deeply".into());
+        answer.and_then(|it| format::parse_answer(&it)).map_err(|error| {
+            RequestError::Invalid { reason: format!("the answer has another type: {error}") }.into()
+        })
     }
 
     /// Sends a linearizable query. Returns `None` if it has no answer yet.
     pub async fn try_ask<T: DeserializeOwned>(&self, query: &Query) -> Result<Option<T>, Error> {
-        let answer = with_client!(self, client => client.ask::<Vec<T>>(query)).await;
-        Ok(answer.map_err(|it| explain(it, matches!(query, Message::V2(_))))?.pop())
+        self.read(query, false).await
     }
 
     /// Sends a linearizable query that never waits.
-    pub async fn ask<T: DeserializeOwned>(&self, query: impl Into<Query>) -> Result<T, Error> {
-        self.try_ask(&query.into()).await?.ok_or_else(|| invalid_reply("it is empty"))
+    pub async fn ask<T: DeserializeOwned>(&self, query: Query) -> Result<T, Error> {
+        self.try_ask(&query).await?.ok_or_else(|| invalid_reply("it is empty"))
     }
 
     /// Lets one node wait for an answer. Returns `None` after this time, also in an outage.
@@ -288,10 +274,10 @@ impl Connection {
         query: &Query,
         time: Duration,
     ) -> Result<Option<T>, Error> {
-        match with_client!(self.within(Some(time)), client => client.watch::<(T,)>(query)).await {
-            Ok((answer,)) => Ok(Some(answer)),
-            Err(RequestError::Unavailable { .. }) => Ok(None),
-            Err(error) => Err(explain(error, matches!(query, Message::V2(_)))),
+        match self.within(Some(time)).read(query, true).await {
+            Ok(None) => Err(invalid_reply("it is empty")),
+            Err(Error::Request(RequestError::Unavailable { .. })) => Ok(None),
+            result => result,
         }
     }
 
@@ -314,7 +300,7 @@ impl Connection {
     /// Ends after the time of `within`, unless the node or the remote client ends first.
     async fn timeout(&self) -> Error {
         if let Some(time) = self.timeout
-            && self.watch::<()>(&v1::Query::Pause {}.into(), time).await.is_ok()
+            && self.watch::<()>(&Query::Pause, time).await.is_ok()
         {
             let time_ms = millis(time);
             let reason =
@@ -332,7 +318,7 @@ impl Connection {
 
     /// Waits for a moment before the next attempt.
     pub async fn pause(&self) -> Result<(), Error> {
-        self.watch::<()>(&v1::Query::Pause {}.into(), PAUSE).await.map(drop)
+        self.watch::<()>(&Query::Pause, PAUSE).await.map(drop)
     }
 
     /// Returns a check that fails when the time of `within` has passed, for a call of several requests.
@@ -402,36 +388,16 @@ impl Drop for Wait {
     }
 }
 
-/// Names the level in the error of a node of release 0.1.0, which knows only format 1.
-fn explain(error: RequestError, is_format_2: bool) -> Error {
-    match error {
-        RequestError::Invalid { reason } if is_format_2 && reason.contains("not version 2") => {
-            old_level()
-        }
-        error => error.into(),
-    }
-}
-
 /// Returns the error for a command that the state machine has refused.
 pub(super) fn error_of((reason, text): Refusal) -> Error {
-    match reason.as_str() {
-        refusal::OLD_LEVEL => old_level(),
-        refusal::NO_TICKS => Error::NoTicks,
-        _ => Error::Limit(text),
+    if reason == refusal::LIMIT {
+        return Error::Limit(text);
     }
-}
-
-fn old_level() -> Error {
     let reason = format!(
-        "this call needs feature level {FORMAT_2_LEVEL}; upgrade all members, and remove the key \
+        "the cluster has refused the call ({reason}); upgrade all members, and remove the key \
          max_feature_level"
     );
     RequestError::Invalid { reason }.into()
-}
-
-/// Returns whether a request of format 2 was refused, so that one of format 1 is worth a try.
-pub(super) fn is_refused(error: &Error) -> bool {
-    matches!(error, Error::Request(RequestError::Invalid { .. }))
 }
 
 pub(super) fn invalid_reply(reason: impl std::fmt::Display) -> Error {

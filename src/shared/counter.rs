@@ -4,8 +4,7 @@ use std::convert::identity;
 use std::fmt;
 
 use super::connection::Connection;
-use super::format::v1::{Action, Query};
-use super::format::{Text, v2};
+use super::format::{Action, Effect, Query, Text};
 use super::operation::Operation;
 use super::writes;
 
@@ -30,10 +29,10 @@ impl Counter {
         )
     }
 
-    /// Sets the value. Needs feature level 3.
+    /// Sets the value.
     pub fn set(&self, value: i64) -> Operation<()> {
         self.connection
-            .commit_effect(&writes::SET, Ok(v2::Effect::Set { counter: self.name.clone(), value }))
+            .commit_effect(&writes::SET, Ok(Effect::Set { counter: self.name.clone(), value }))
     }
 
     /// Returns the value.

@@ -20,9 +20,6 @@ pub enum Error {
     Lost,
     /// The request would exceed the limit that the text describes. Nothing has changed.
     Limit(String),
-    /// Below feature level 3, an expiry or a lease needs the key `tick_ms` in the configs of all
-    /// voters, and no tick has come within two seconds. Nothing has changed.
-    NoTicks,
     /// A value cannot be encoded, or a stored value has another type.
     Value(String),
     /// A condition of a [transaction](super::Transaction) on a key does not hold. Nothing has changed.
@@ -67,10 +64,6 @@ impl fmt::Display for Error {
                  confirmed it in time, or another client has ended it",
             ),
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
-            Error::NoTicks => f.write_str(
-                "expiry and leases need feature level 3, or \"tick_ms\": 100 in the configs of all \
-                 voters, and no tick has come yet",
-            ),
             Error::Conflict { map, key, version } => {
                 write!(f, "the transaction has changed nothing, because {key:?} in {map:?} ")?;
                 match version {

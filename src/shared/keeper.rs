@@ -15,10 +15,10 @@ use crossbeam_channel::{Receiver, Sender, TryRecvError};
 
 use crate::{RequestError, Status, monotonic_time};
 
-use super::claim::{self, Claim, Release};
+use super::claim::{self, Claim};
 use super::connection::Connection;
 use super::error::Error;
-use super::format::ClaimId;
+use super::format::{ClaimId, End};
 use super::operation::Operation;
 use super::tenure::{Step, Tenure};
 
@@ -41,17 +41,17 @@ pub(super) enum Duty {
     },
     Release {
         claim: Arc<Claim>,
-        release: Release,
+        end: End,
         sent: Operation<bool>,
     },
 }
 
 impl Duty {
     /// Sends a release in the calling thread, so that it precedes the thread's later commands.
-    pub fn release(claim: &Arc<Claim>, release: Release) -> Duty {
-        let (connection, command) = (claim.connection.clone(), release.command(claim));
+    pub fn release(claim: &Arc<Claim>, end: End) -> Duty {
+        let (connection, command) = (claim.connection.clone(), claim.release_command(end));
         let sent = Operation::start(async move { connection.command(command).await });
-        Duty::Release { claim: Arc::clone(claim), release, sent }
+        Duty::Release { claim: Arc::clone(claim), end, sent }
     }
 }
 
@@ -120,15 +120,15 @@ impl Keeper {
                     return Some(duty);
                 }
                 let is_withdrawn = claim.update(|tenure, _| tenure.withdraw());
-                return is_withdrawn.then(|| Duty::release(&claim, Release::Unused));
+                return is_withdrawn.then(|| Duty::release(&claim, End::Unused));
             }
-            Duty::Release { claim, release, mut sent } => match poll(&mut sent) {
-                Poll::Pending => return Some(Duty::Release { claim, release, sent }),
+            Duty::Release { claim, end, mut sent } => match poll(&mut sent) {
+                Poll::Pending => return Some(Duty::Release { claim, end, sent }),
                 // A lease ends by itself, so it need not keep a dropped client running.
                 Poll::Ready(Err(error))
                     if error.is_outage() && (has_client || !claim.has_lease()) =>
                 {
-                    return Some(Duty::release(&claim, release));
+                    return Some(Duty::release(&claim, end));
                 }
                 Poll::Ready(_) => _ = self.claims.remove(&claim.id),
             },
@@ -147,7 +147,7 @@ impl Keeper {
                 Step::Wait => {}
                 Step::Confirm if claim.has_lease() => needs_renewal = true,
                 Step::Confirm => needs_confirmation = true,
-                Step::Release => self.duties.push(Duty::release(claim, Release::NotDone)),
+                Step::Release => self.duties.push(Duty::release(claim, End::NotDone)),
                 Step::Forget => return false,
             }
             self.next_visit_at = self.next_visit_at.min(next_at);
@@ -162,12 +162,12 @@ impl Keeper {
             && self.confirmations.is_empty()
             && let Some(member) = connection.as_member()
         {
-            let confirm = claim::confirm(connection.clone(), member, batch(false).collect());
+            let confirm = claim::confirm(member, batch(false).collect());
             self.confirmations.push(Operation::start(confirm));
         }
         if needs_renewal && self.renewals.is_empty() {
-            let (new, old): (Vec<_>, Vec<_>) = batch(true).partition(|claim| claim.is_format_2());
-            let batches = new.chunks(self.max_renewed).chain(old.chunks(1));
+            let claims = Vec::from_iter(batch(true));
+            let batches = claims.chunks(self.max_renewed);
             self.renewals.extend(batches.map(|claims| renew(connection, claims)));
         }
     }

@@ -8,12 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
-use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
-use super::connection::is_refused;
 use super::error::Error;
-use super::format::v2::Target;
-use super::format::{Text, v1, v2};
+use super::format::{Action, End, Query, Target, Text};
 use super::listing::Owner;
 use super::operation::Operation;
 use super::value::encode_value;
@@ -38,9 +35,9 @@ impl Lock {
     }
 
     /// Returns a handle that publishes a value while it owns the lock, such as the address of a
-    /// leader. Others read it with [`owner`](Lock::owner). Needs feature level 3.
+    /// leader. Others read it with [`owner`](Lock::owner).
     pub fn publishing<V: Serialize + DeserializeOwned>(&self, value: &V) -> Lock {
-        Lock { value: encode_value(value).map(Some), ..self.clone() }
+        Lock { value: encode_value(value, self.claimer.checks_values).map(Some), ..self.clone() }
     }
 
     /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
@@ -73,18 +70,11 @@ impl Lock {
     /// Returns the current owner. It may still wait for the lock delay.
     pub fn owner(&self) -> Operation<Option<Owner>> {
         let (connection, lock) = (self.claimer.connection.clone(), self.name.clone());
-        Operation::start(async move {
-            match connection.ask(v2::Query::Owner { lock: lock.clone() }).await {
-                Err(error) if is_refused(&error) => {}
-                result => return result,
-            }
-            let owner: Option<_> = connection.ask(v1::Query::Owner { lock }).await?;
-            Ok(owner.map(|(token, member)| Owner { token, member, label: None, json: None }))
-        })
+        Operation::start(async move { connection.ask(Query::Owner { lock }).await })
     }
 
     /// Takes the lock from the [`owner`](Lock::owner) with this token. Returns `false` if the lock
-    /// has another owner, or none. Needs feature level 3.
+    /// has another owner, or none.
     ///
     /// The guard is lost at its next confirmation. The next owner waits until the former one has
     /// released the lock, but at most for its lease or its lock delay. If you know that its process
@@ -95,7 +85,7 @@ impl Lock {
         let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
         self.claimer.connection.write(
             &writes::BREAK_LOCK,
-            Ok(v2::Action::Break { lock, token, has_delay }),
+            Ok(Action::Break { lock, token, has_delay }),
             identity,
         )
     }
@@ -134,7 +124,7 @@ impl LockGuard {
     /// Releases the lock, and waits until this is committed. Fails with [`Error::Lost`] if the lock
     /// was lost before.
     pub fn release(self) -> Operation<()> {
-        self.0.release(Release::NotDone)
+        self.0.release(End::NotDone)
     }
 }
 

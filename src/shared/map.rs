@@ -11,12 +11,10 @@ use crate::api::client::ledger::WriteKind;
 
 use super::attention::wait_for;
 use super::changes::{Changes, Keys, Versioned, Watcher};
-use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::millis;
 use super::error::Error;
-use super::format::v2::Target;
-use super::format::{Text, v1, v2};
+use super::format::{Action, End, Query, Target, Text};
 use super::operation::Operation;
 use super::value::encode_value;
 use super::writes;
@@ -73,6 +71,13 @@ impl<V> Map<V> {
         })
     }
 
+    pub(super) fn encode(&self, value: &V) -> Result<Text, Error>
+    where
+        V: Serialize + DeserializeOwned,
+    {
+        encode_value(value, self.claimer.checks_values)
+    }
+
     fn write<T: 'static>(
         &self,
         kind: &'static WriteKind,
@@ -83,7 +88,7 @@ impl<V> Map<V> {
     ) -> Operation<T> {
         let write = value.map(|value| {
             let ttl_ms = self.ttl_ms.filter(|_| value.is_some());
-            v1::Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms }
+            Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms }
         });
         self.claimer.connection.write(kind, write, finish)
     }
@@ -95,7 +100,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         let (connection, map) = (self.claimer.connection.clone(), self.name.clone());
         let key = Text::from(key);
         Operation::start(async move {
-            let query = v1::Query::Get { map: map.clone(), key: key.clone() };
+            let query = Query::Get { map: map.clone(), key: key.clone() };
             let item: Option<(u64, String)> = connection.ask(query).await?;
             item.map(|(version, json)| Versioned::decode(&map, &key, version, &json)).transpose()
         })
@@ -103,13 +108,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
 
     /// Sets a key, and returns its version.
     pub fn put(&self, key: &str, value: &V) -> Operation<u64> {
-        self.write(
-            &writes::PUT,
-            key,
-            encode_value(value).map(Some),
-            None,
-            Option::unwrap_or_default,
-        )
+        self.write(&writes::PUT, key, self.encode(value).map(Some), None, Option::unwrap_or_default)
     }
 
     /// Sets a key if it has this version, or with `None` if it is missing. Returns the new version,
@@ -120,18 +119,18 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         version: Option<u64>,
         value: &V,
     ) -> Operation<Option<u64>> {
-        let (value, expected) = (encode_value(value).map(Some), Some(version.unwrap_or(0)));
+        let (value, expected) = (self.encode(value).map(Some), Some(version.unwrap_or(0)));
         self.write(&writes::COMPARE_AND_SET, key, value, expected, |version| version)
     }
 
     /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
-    /// the lease or the member of this client. Needs feature level 3.
+    /// the lease or the member of this client.
     ///
     /// It replaces an ordinary key, too. A later write changes the value, and the key stays held. The
     /// guard is lost if the key is removed, or if another call holds it. No time to live applies.
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
         let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
-        let value = encode_value(value);
+        let value = self.encode(value);
         wait_for("hold", &self.name, async move {
             Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value? }).await?.0))
         })
@@ -170,9 +169,7 @@ impl<V> Prefix<V> {
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> Operation<usize> {
         let Prefix { map: Map { claimer, name: map, .. }, prefix } = self.clone();
-        Operation::start(
-            async move { claimer.connection.ask(v2::Query::Count { map, prefix }).await },
-        )
+        Operation::start(async move { claimer.connection.ask(Query::Count { map, prefix }).await })
     }
 }
 
@@ -210,7 +207,7 @@ impl HeldKey {
     /// Removes the key, and waits until this is committed. Fails with [`Error::Lost`] if the key was
     /// lost before.
     pub fn release(self) -> Operation<()> {
-        self.0.release(Release::NotDone)
+        self.0.release(End::NotDone)
     }
 }
 

@@ -21,7 +21,8 @@
 //! # Ok::<(), kontiki::BoxError>(())
 //! ```
 
-// - `state` is the state machine, and `format` contains its commands and queries.
+// - `state` is the state machine, and `format` contains its commands and queries. `legacy` converts
+//   those of earlier releases.
 // - `client` creates the handles in `map`, `counter`, `lock`, `queue` and `transaction`. They send
 //   their requests through a `connection`, and return an `operation`. `changes` reads and watches a
 //   map, `listing` describes the structures, and `value` converts the values of the program. `writes`
@@ -31,10 +32,6 @@
 //   that has lost the program's `attention`.
 // - `tests` runs `state` and `tenure` with faults. It mirrors the steps of `claimer` and `keeper`.
 
-// It comes first, because the other modules use its macros.
-#[macro_use]
-mod format;
-
 mod attention;
 mod changes;
 mod claim;
@@ -43,7 +40,9 @@ mod client;
 mod connection;
 mod counter;
 mod error;
+mod format;
 mod keeper;
+mod legacy;
 mod listing;
 mod lock;
 mod map;

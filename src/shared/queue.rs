@@ -10,12 +10,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
-use super::claim::Release;
 use super::claimer::{Claimer, OwnedClaim};
 use super::connection::millis;
 use super::error::Error;
-use super::format::v2::{Effect, Target};
-use super::format::{Text, v1, v2};
+use super::format::{self, Action, Effect, End, Query, Target, Text};
 use super::operation::Operation;
 use super::value::{decode_value, encode_value};
 use super::writes;
@@ -63,7 +61,7 @@ impl<J> Queue<J> {
 
     /// Returns a handle that limits the attempts of the jobs that it [takes](Queue::take). A job that
     /// returns from this attempt or a later one is [set aside](Queue::set_aside). By default, there
-    /// is no limit. Needs feature level 3.
+    /// is no limit.
     pub fn attempts(&self, limit: u32) -> Queue<J> {
         Queue { max_attempts: Some(limit), ..self.clone() }
     }
@@ -71,7 +69,7 @@ impl<J> Queue<J> {
     /// Returns the number of jobs that wait for a worker or for the end of a delay.
     pub fn waiting(&self) -> Operation<usize> {
         let Queue { claimer, name: queue, .. } = self.clone();
-        Operation::start(async move { claimer.connection.ask(v1::Query::Length { queue }).await })
+        Operation::start(async move { claimer.connection.ask(Query::Length { queue }).await })
     }
 
     /// Returns the jobs that were set aside, by id. They stay until you retry or discard them.
@@ -81,13 +79,13 @@ impl<J> Queue<J> {
             let (mut all, check_time) = (Vec::<SetAsideJob>::new(), claimer.connection.timer());
             loop {
                 let after = all.last().map_or(0, |job| job.id);
-                let query = v2::Query::SetAside { queue: name.clone(), after };
-                let page: Vec<v2::Job> = claimer.connection.ask(query).await?;
+                let query = Query::SetAside { queue: name.clone(), after };
+                let page: Vec<format::Job> = claimer.connection.ask(query).await?;
                 if page.is_empty() {
                     return Ok(all);
                 }
                 check_time()?;
-                all.extend(page.into_iter().map(|v2::Job { number, value, attempts }| {
+                all.extend(page.into_iter().map(|format::Job { number, value, attempts }| {
                     SetAsideJob { id: number, attempts, json: value.to_string() }
                 }));
             }
@@ -97,13 +95,13 @@ impl<J> Queue<J> {
     /// Appends a job that was set aside, and counts its attempts from 1 again. Returns `false` if no
     /// such job is set aside.
     pub fn retry(&self, id: u64) -> Operation<bool> {
-        let retry = v2::Action::Retry { queue: self.name.clone(), number: id };
+        let retry = Action::Retry { queue: self.name.clone(), number: id };
         self.claimer.connection.write(&writes::RETRY, Ok(retry), identity)
     }
 
     /// Removes a job that was set aside. Returns `false` if no such job is set aside.
     pub fn discard(&self, id: u64) -> Operation<bool> {
-        let discard = v2::Action::Discard { queue: self.name.clone(), number: id };
+        let discard = Action::Discard { queue: self.name.clone(), number: id };
         self.claimer.connection.write(&writes::DISCARD, Ok(discard), identity)
     }
 
@@ -112,19 +110,20 @@ impl<J> Queue<J> {
         J: Serialize + DeserializeOwned,
     {
         let (queue, delay_ms) = (self.name.clone(), millis(delay));
-        Ok(Effect::Push { queue, job: encode_value(job)?, delay_ms })
+        Ok(Effect::Push { queue, job: encode_value(job, self.claimer.checks_values)?, delay_ms })
     }
 }
 
 impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// Appends a job.
     pub fn push(&self, job: &J) -> Operation<()> {
-        let push = encode_value(job).map(|job| v1::Action::Push { queue: self.name.clone(), job });
+        let push = encode_value(job, self.claimer.checks_values)
+            .map(|job| Action::Push { queue: self.name.clone(), job });
         self.claimer.connection.write(&writes::PUSH, push, drop::<u64>)
     }
 
     /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
-    /// the job. Needs feature level 3.
+    /// the job.
     pub fn push_after(&self, delay: Duration, job: &J) -> Operation<()> {
         self.claimer.connection.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job))
     }
@@ -161,7 +160,7 @@ impl<J> Job<J> {
     }
 
     /// Returns the number of this attempt, from 1 on. An earlier attempt also counts if its worker
-    /// has died, even while it waited for the job. Below feature level 3, it is always 1.
+    /// has died, even while it waited for the job.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -181,7 +180,7 @@ impl<J> Job<J> {
     /// Removes the job from its queue. Fails with [`Error::Lost`] if the job was lost. It returns to
     /// the queue then. [`Transaction::done`](super::Transaction::done) also stores results at once.
     pub fn done(self) -> Operation<()> {
-        self.claim.release(Release::Done)
+        self.claim.release(End::Done)
     }
 }
 

@@ -3,27 +3,45 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::Codec;
+use crate::types::encoding::json;
+use crate::types::encoding::shape::{Ordered, inspect};
 
 use super::error::Error;
 use super::format::Text;
 
-/// Returns the JSON of a value. Fails unless `decode_value` would return the same value.
-pub(super) fn encode_value<V: Serialize + DeserializeOwned>(value: &V) -> Result<Text, Error> {
-    // A snapshot is compared with its copy. It is text only if JSON keeps the value.
-    if let Ok(Ok(json)) = crate::Restorable::save_snapshot(value).map(String::from_utf8) {
-        return Ok(json.into());
+/// Returns the JSON of a value. With `is_checked`, fails unless `decode_value` would return the same
+/// value.
+pub(super) fn encode_value<V>(value: &V, is_checked: bool) -> Result<Text, Error>
+where
+    V: Serialize + DeserializeOwned,
+{
+    if !is_checked {
+        return serde_json::to_string(value)
+            .map(Text::from)
+            .map_err(|it| Error::Value(it.to_string()));
     }
-    let json = value.encode().map_err(|error| Error::Value(error.to_string()))?;
-    Err(Error::Value(match V::decode(&json) {
-        Err(error) => format!(
+    let text = json::encode_exactly(value, |json| str::from_utf8(json).map(Text::from));
+    let text = text.and_then(|it| it.map_err(|it| it.to_string())).map_err(Error::Value)?;
+    let copy: V = serde_json::from_str(&text).map_err(|error| {
+        Error::Value(format!(
             "the value cannot be read back from its JSON: {error}; check `skip_serializing_if`, \
              and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`"
-        ),
-        Ok(_) => "the value would be read back as another value; check untagged enums, and \
-                  replace `skip_deserializing` by `skip`"
+        ))
+    })?;
+    // A copy with other JSON can still be equal, because hash maps have no order.
+    let has_same_shape =
+        || inspect(value, Ordered::Tuples).and_then(|shape| shape.check_copy(&copy)).is_ok();
+    let mut again = Vec::with_capacity(text.len());
+    if serde_json::to_writer(&mut again, &copy).is_ok() && again == text.as_bytes()
+        || has_same_shape()
+    {
+        return Ok(text);
+    }
+    Err(Error::Value(
+        "the value would be read back as another value; check untagged enums, and replace \
+         `skip_deserializing` by `skip`"
             .to_string(),
-    }))
+    ))
 }
 
 /// `what` names the value in an error.

@@ -4,11 +4,11 @@
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::api::client::ledger::WriteKind;
+use crate::types::encoding::output::Output;
 
 use super::connection::{error_of, invalid_reply};
 use super::error::Error;
-use super::format::Refusal;
-use super::format::v2::Outcome;
+use super::format::{Outcome, parse_reply};
 
 pub(super) const PUT: WriteKind = unconditional("put");
 pub(super) const REMOVE: WriteKind = unconditional("remove");
@@ -33,15 +33,15 @@ const fn unconditional(name: &'static str) -> WriteKind {
     WriteKind { name, refusal: |reply| refusal_in(reply, |_: IgnoredAny| None) }
 }
 
-fn other_version(reply: &[u8]) -> Option<String> {
+fn other_version(reply: &Output) -> Option<String> {
     refusal_in(reply, |it: Option<u64>| it.is_none().then(|| "the key has another version".into()))
 }
 
-fn if_false(reply: &[u8], reason: &dyn ToString) -> Option<String> {
+fn if_false(reply: &Output, reason: &dyn ToString) -> Option<String> {
     refusal_in(reply, |has_effect: bool| (!has_effect).then(|| reason.to_string()))
 }
 
-fn failed_condition(reply: &[u8]) -> Option<String> {
+fn failed_condition(reply: &Output) -> Option<String> {
     refusal_in(reply, |outcome| match outcome {
         Outcome::Committed { .. } => None,
         Outcome::Lost { .. } => Some(Error::Lost.to_string()),
@@ -51,10 +51,10 @@ fn failed_condition(reply: &[u8]) -> Option<String> {
 
 /// `judge` decides about a reply that is no error.
 fn refusal_in<T: DeserializeOwned>(
-    reply: &[u8],
+    reply: &Output,
     judge: impl FnOnce(T) -> Option<String>,
 ) -> Option<String> {
-    match serde_json::from_slice::<Result<T, Refusal>>(reply) {
+    match parse_reply(reply) {
         Ok(Ok(reply)) => judge(reply),
         Ok(Err(refusal)) => Some(error_of(refusal).to_string()),
         Err(error) => Some(invalid_reply(error).to_string()),

@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use kontiki::shared::{Error, Operation, Shared, SharedClient};
-use kontiki::{Client, Config, Remote, Request, StateMachine};
+use kontiki::{Client, Config, Remote, Request};
 use serde_json::{Value, json};
 
 use crate::common::{Cluster, ClusterBuilder, TIMEOUT, ask, ms, until};
@@ -135,18 +135,16 @@ fn claims_that_are_lost_in_an_outage_are_released() {
 
 #[test]
 fn a_failed_attempt_has_left_the_queue_when_it_returns() {
-    for level in [2, 3] {
-        let cluster =
-            with_election_timeout(60_000, json!({ "tick_ms": 20, "max_feature_level": level }));
+    for level in [3, 4] {
+        let cluster = with_election_timeout(60_000, json!({ "max_feature_level": level }));
         let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
-        let state = || {
-            let state = Client::<Shared>::new(cluster.node(0)).query(|it| it.snapshot().unwrap());
-            serde_json::from_slice::<Value>(&state.wait().unwrap()).unwrap()
+        let claim_count = || {
+            let list = member(&cluster, 0).list().wait().unwrap();
+            list.iter().map(|it| it.owner_count + it.waiter_count).sum::<usize>()
         };
-        let [claims, revision] =
-            if level == 2 { ["/1/6/0", "/1/0"] } else { ["/1/claims", "/1/revision"] };
-        let claim_count = || state().pointer(claims).unwrap().as_array().unwrap().len();
-        let revision = || state().pointer(revision).unwrap().clone();
+        // `Debug` shows the revision.
+        let revision =
+            || Client::<Shared>::new(cluster.node(0)).query(|it| format!("{it:?}")).wait().unwrap();
         let before = revision();
         let lock = remote(&cluster).lock("lock");
         for _ in 0..2 {
@@ -159,7 +157,6 @@ fn a_failed_attempt_has_left_the_queue_when_it_returns() {
         drop(impatient.lock("lock").acquire());
         impatient.within(TIMEOUT).flush().wait().unwrap();
         assert_eq!((claim_count(), guard.is_held()), (1, true));
-        assert_eq!(state()[0], level - 1, "the format of the snapshot");
     }
 }
 
@@ -179,24 +176,6 @@ fn owners_survive_a_failover_with_long_timeouts() {
     cluster.relay().cut_off(&[leader]);
     until("a commit of the next leader", || clients[0].counter("steps").add(1).wait().is_ok());
     assert_eq!(guards.map(|guard| guard.release().wait()), [Ok(()), Ok(())]);
-}
-
-#[test]
-fn a_lock_from_before_an_upgrade_gets_its_delay() {
-    let keys = json!({ "max_feature_level": 2, "failure_timeout_ms": 3_000, "election_timeout_ms": [100, 200] });
-    let mut cluster = start(ClusterBuilder::voters(1).learners(1).durable(), keys);
-    // Only the limit of the leader counts.
-    let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
-    cluster.drop_node(0);
-    cluster.configs[0] =
-        cluster.configs[0].clone().with(json!({ "max_feature_level": 3 })).unwrap();
-    cluster.restart(0);
-    until("the delay of the member", || {
-        let state = Client::<Shared>::new(cluster.node(0)).query(|it| it.snapshot().unwrap());
-        let state: Value = serde_json::from_slice(&state.wait().unwrap()).unwrap();
-        state[1]["delays"]["members"][&cluster.names[1]] == 3_000
-    });
-    assert_eq!(guard.release().wait(), Ok(()));
 }
 
 #[test]

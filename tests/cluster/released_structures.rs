@@ -38,9 +38,14 @@ fn replay(script: &str) -> (Shared, String) {
             }
             _ => {
                 let command = <Shared as Replicated>::Command::decode(input.as_bytes()).unwrap();
-                assert_eq!(command.encode().unwrap(), input.as_bytes());
+                // A client renews in format 2 only.
+                if !input.contains(r#"[1,"renew""#) {
+                    let written = serde_json::from_slice::<Value>(&command.encode().unwrap());
+                    assert_eq!(written.unwrap(), input.parse::<Value>().unwrap());
+                }
                 let reply = Replicated::apply(&mut state, command, &Entry::new(1, 1, &()).unwrap());
-                let mut reply = json!(reply.unwrap());
+                let mut reply: Value =
+                    serde_json::from_slice(&reply.unwrap().encode().unwrap()).unwrap();
                 reply.sort_all_objects();
                 results += &format!(" => {reply}");
             }
@@ -67,8 +72,8 @@ fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
     assert_eq!((state.snapshot().unwrap(), state.query(&Value::Null)), (combined, json!(42)));
     let named = br#"{"kontiki.shared":[1,"add",{"counter":"c","amount":1}]}"#;
     assert!(<Shared as Replicated>::Command::decode(named).is_err(), "an old node would stop");
-    let newer = Shared::default().restore(snapshot.replacen("[1,", "[3,", 1).as_bytes());
-    assert!(newer.unwrap_err().to_string().contains("not version 3"));
+    let newer = Shared::default().restore(snapshot.replacen("[1,", "[4,", 1).as_bytes());
+    assert!(newer.unwrap_err().to_string().contains("not version 4"));
 }
 
 fn sample(name: &str) -> PathBuf {

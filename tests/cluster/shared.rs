@@ -50,9 +50,8 @@ fn a_map_has_versions_at_members_and_at_remote_clients() {
 }
 
 #[test]
-fn limits_and_missing_ticks_are_clear_errors() {
-    let config = single_node_config().with(json!({ "max_feature_level": 2 })).unwrap();
-    let node = start_node(&config.state_machine(|_| Shared::default()), "single");
+fn limits_are_clear_errors() {
+    let node = start_node(&single_node_config().state_machine(|_| Shared::default()), "single");
     let shared = SharedClient::new(&node);
     let map = shared.map::<String>("map");
     let quotes = "\"".repeat(MAX_VALUE_BYTES / 2 - 1);
@@ -61,7 +60,6 @@ fn limits_and_missing_ticks_are_clear_errors() {
         (map.put("key", &(quotes + "x")).wait().err(), "the value has 262145 bytes"),
         (map.remove(&"k".repeat(MAX_NAME_BYTES + 1)).wait().err(), "the key has 1025 bytes"),
         (shared.map("map").put("key", &Some(f64::NAN)).wait().err(), "NaN"),
-        (map.expiring(ms(1)).put("key", &String::new()).wait().err(), "tick_ms"),
     ];
     for (error, expected) in errors {
         assert!(error.as_ref().is_some_and(|it| it.to_string().contains(expected)), "{error:?}");
@@ -235,8 +233,8 @@ fn a_rolling_upgrade_adds_the_structures_to_an_own_state() {
         let states = ask(cluster.node(0), Request::compare_states().within(ms(2_000)));
         states.value["equal"].as_array().is_some_and(|names| names.len() == 4)
     });
-    let garbage = cluster.node(0).client_request(json!({ "kontiki.shared": [3, "add", []] }));
-    assert!(garbage.unwrap_err().to_string().contains("not version 3"));
+    let garbage = cluster.node(0).client_request(json!({ "kontiki.shared": [4, "add", []] }));
+    assert!(garbage.unwrap_err().to_string().contains("not version 4"));
 }
 
 /// Counts how often its watches are checked.

@@ -288,15 +288,6 @@ fn leases_and_expiry_work_without_a_key_in_the_config() {
     until("the expiry", || map.get("key").wait() == Ok(None));
 }
 
-#[test]
-fn leases_and_expiry_name_the_missing_key_below_level_3() {
-    let keys = json!({ "max_feature_level": 2 });
-    let site = Site::with(keys, |config| config.state_machine(|_| Shared::default()));
-    assert_contains(&site.run("lock job -- true", 125), "tick_ms");
-    assert_contains(&site.run("put map key 1 --ttl 5", 1), "tick_ms");
-    site.run("get map key", 4);
-}
-
 /// Accepts every command.
 #[derive(Serialize, Deserialize)]
 struct Other;

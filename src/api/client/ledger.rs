@@ -36,7 +36,7 @@ pub struct WriteKind {
     pub name: &'static str,
     /// Receives the encoded reply, and returns the reason if the state machine has refused the call.
     /// It runs in the main thread of a node, so it must be fast.
-    pub refusal: fn(&[u8]) -> Option<String>,
+    pub refusal: fn(&Output) -> Option<String>,
 }
 
 impl WriteKind {
@@ -47,7 +47,13 @@ impl WriteKind {
 }
 
 /// Returns the error in a reply that is an `Err`.
-fn err_in(json: &[u8]) -> Option<String> {
+fn err_in(reply: &Output) -> Option<String> {
+    let json = match reply {
+        Output::Text(json) => json.as_bytes(),
+        Output::Bytes(bytes) => bytes,
+        Output::Json(value) if value.get("Err").is_some() => &value.to_string().into_bytes(),
+        Output::Json(_) | Output::Error(_) => return None,
+    };
     let error = json.strip_prefix(br#"{"Err":"#)?.strip_suffix(b"}")?;
     Some(format!("the state machine has refused it: {}", excerpt(&String::from_utf8_lossy(error))))
 }
@@ -321,12 +327,8 @@ impl Failures {
 fn failure_in(kind: &WriteKind, result: &RequestResult) -> Option<CloseError> {
     let reason = match result {
         Ok(reply) => match reply.output.as_ref()? {
-            Output::Text(json) => (kind.refusal)(json.as_bytes())?,
-            Output::Bytes(bytes) => (kind.refusal)(bytes)?,
-            Output::Json(value) => {
-                value.get("Err").and_then(|_| (kind.refusal)(value.to_string().as_bytes()))?
-            }
             Output::Error(_) => return None,
+            output => (kind.refusal)(output)?,
         },
         Err(RequestError::NoReply { .. }) => return None,
         Err(RequestError::Unknown) => "the cluster has not answered in time".to_string(),

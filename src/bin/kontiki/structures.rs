@@ -29,7 +29,7 @@ pub fn check_state_machine(shared: &SharedClient) -> Outcome {
 
 /// Returns a client whose requests get the time that the check has left.
 pub fn open(session: &Session) -> Result<SharedClient, Failure> {
-    let shared = SharedClient::remote(&session.remote);
+    let shared = SharedClient::remote(&session.remote).for_json_text();
     check_state_machine(&shared)?;
     Ok(session.time_left().map_or(shared.clone(), |time| shared.within(time)))
 }

@@ -262,6 +262,11 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
         self.send(Request::watch(query), |reply| decode_answer(&reply))
     }
 
+    /// Sends a query or a watch whose answer the caller decodes.
+    pub(crate) fn read_output(&self, request: Request) -> PendingReply<Option<Output>> {
+        self.send(request, |reply| Ok(reply.output))
+    }
+
     /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
     pub fn within(&self, timeout: Duration) -> Client<M, E> {
         Client { timeout: Some(timeout), ..self.clone() }
@@ -365,7 +370,7 @@ impl<M: Replicated, E: Endpoint> Client<M, E> {
     pub(crate) fn command_as(
         &self,
         tracking: Tracking,
-        command: Result<&M::Command, String>,
+        command: Result<M::Command, String>,
     ) -> PendingReply<M::Reply> {
         let request = command.map_or_else(Request::invalid, |it| it.to_request(Internal(())));
         self.send_as(tracking, request, decode::<M::Reply>)

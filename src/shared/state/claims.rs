@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
+use serde::{Deserialize, Serialize};
+
 use crate::Topic;
 use crate::shared::StructureKind;
-use crate::shared::format::v2::Job;
-use crate::shared::format::{ClaimId, Text};
+use crate::shared::format::{ClaimId, Job, Text};
 
 use super::journal::{Journal, cost};
 use super::timers::{Timer, Timers};
@@ -18,31 +19,28 @@ use super::timers::{Timer, Timers};
 /// The lock, the queue or the map of a claim.
 pub(super) type Resource = (StructureKind, Text);
 
-record! {
-    pub struct Claim {
-        pub kind: StructureKind,
-        pub name: Text,
-        /// `None` if it has a lease.
-        pub member: Option<Text>,
-        /// `None` if it has format 1.
-        pub label: Option<Text>,
-        pub ticket: u64,
-        pub token: Option<u64>,
-        /// The value that it publishes with a lock.
-        pub value: Option<Text>,
-        /// The key that it holds in a map.
-        pub key: Option<Text>,
-        pub job: Option<Job>,
-        pub max_attempts: Option<u32>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub kind: StructureKind,
+    pub name: Text,
+    /// `None` if it has a lease.
+    pub member: Option<Text>,
+    pub label: Option<Text>,
+    pub ticket: u64,
+    pub token: Option<u64>,
+    /// The value that it publishes with a lock.
+    pub value: Option<Text>,
+    /// The key that it holds in a map.
+    pub key: Option<Text>,
+    pub job: Option<Job>,
+    pub max_attempts: Option<u32>,
 }
 
-record! {
-    pub struct SavedClaim {
-        pub id: ClaimId,
-        pub claim: Claim,
-        pub lease: Option<Timer>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedClaim {
+    pub id: ClaimId,
+    pub claim: Claim,
+    pub lease: Option<Timer>,
 }
 
 #[derive(Clone, Default)]
@@ -68,7 +66,7 @@ pub(super) fn topic(id: ClaimId) -> Topic {
 }
 
 impl Claim {
-    /// Returns a claim of format 1, without a holder and a ticket.
+    /// Returns a claim without a holder, a label and a ticket.
     pub fn new(kind: StructureKind, name: Text) -> Claim {
         let (member, label, token, value, key, job, max_attempts) = Default::default();
         Claim { kind, name, member, label, ticket: 0, token, value, key, job, max_attempts }
@@ -76,10 +74,6 @@ impl Claim {
 
     pub fn resource(&self) -> Resource {
         (self.kind, self.name.clone())
-    }
-
-    pub fn is_format_2(&self) -> bool {
-        self.label.is_some()
     }
 
     pub fn owns_lock(&self) -> bool {

@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use serde::{Deserialize, Serialize};
+
 use crate::Topic;
 use crate::shared::format::{ClaimId, MAX_CLAIMS, Text};
 
@@ -17,32 +19,28 @@ use super::timers::{Timer, Timers};
 /// other threads of its process must wake up from `lost`, and end their work.
 const STOP_DELAY_MS: u64 = 100;
 
-record! {
-    #[derive(Default)]
-    pub struct SavedDelays {
-        pub members: BTreeMap<Text, u64>,
-        pub locks: Vec<SavedDelay>,
-    }
+#[derive(Clone, Default, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDelays {
+    pub members: BTreeMap<Text, u64>,
+    pub locks: Vec<SavedDelay>,
 }
 
-record! {
-    pub struct SavedDelay {
-        pub lock: Text,
-        pub delay: Delay,
-        pub timer: Option<Timer>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedDelay {
+    pub lock: Text,
+    pub delay: Delay,
+    pub timer: Option<Timer>,
 }
 
-record! {
-    pub struct Delay {
-        pub length_ms: u64,
-        /// The number with which an operator ends it: the token of a broken claim, or else a new one.
-        pub token: u64,
-        /// The member whose restart ends the delay.
-        pub member: Option<Text>,
-        /// The broken claim whose release ends the delay.
-        pub claim: Option<ClaimId>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delay {
+    pub length_ms: u64,
+    /// The number with which an operator ends it: the token of a broken claim, or else a new one.
+    pub token: u64,
+    /// The member whose restart ends the delay.
+    pub member: Option<Text>,
+    /// The broken claim whose release ends the delay.
+    pub claim: Option<ClaimId>,
 }
 
 #[derive(Clone, Default)]

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
+use serde::{Deserialize, Serialize};
+
 use crate::Topic;
-use crate::shared::format::Text;
-use crate::shared::format::v2::{Change, Page};
+use crate::shared::format::{Change, Page, Text};
 
 use super::journal::{Journal, PAGE_BYTES, cost};
 use super::timers::{Timer, Timers};
@@ -22,29 +23,26 @@ const MAX_SORTED: usize = 4096;
 /// each check would visit all changes since the start of its wait.
 const MAX_SKIPPED: usize = 256;
 
-record! {
-    pub struct SavedMaps {
-        pub horizon: u64,
-        pub restored_at: u64,
-        pub maps: Vec<SavedMap>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedMaps {
+    pub horizon: u64,
+    pub restored_at: u64,
+    pub maps: Vec<SavedMap>,
 }
 
-record! {
-    pub struct SavedMap {
-        pub name: Text,
-        pub horizon: u64,
-        pub items: Vec<SavedItem>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedMap {
+    pub name: Text,
+    pub horizon: u64,
+    pub items: Vec<SavedItem>,
 }
 
-record! {
-    pub struct SavedItem {
-        pub key: Text,
-        pub version: u64,
-        pub value: Option<Text>,
-        pub timer: Option<Timer>,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedItem {
+    pub key: Text,
+    pub version: u64,
+    pub value: Option<Text>,
+    pub timer: Option<Timer>,
 }
 
 #[derive(Clone, Default)]
@@ -182,7 +180,7 @@ impl Maps {
         self.restored_at = journal.next_number();
     }
 
-    /// Returns the next changes, or `None` if there are none. See `v2::Query::Changes`. A client that
+    /// Returns the next changes, or `None` if there are none. See `Query::Changes`. A client that
     /// is ahead of `revision` knows another cluster.
     pub fn changes(
         &self,

@@ -11,8 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::monotonic_time;
-use crate::shared::format::v2::{Change, Page};
-use crate::shared::format::{MAX_STATE_BYTES, Text};
+use crate::shared::format::{Change, MAX_STATE_BYTES, Page, Text};
 
 use super::journal::PAGE_BYTES;
 use super::maps::cost_in_page;

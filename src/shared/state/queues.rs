@@ -11,8 +11,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Unbounded};
 
-use crate::shared::format::Text;
-use crate::shared::format::v2::Job;
+use serde::{Deserialize, Serialize};
+
+use crate::shared::format::{Job, Text};
 
 use super::journal::{Journal, PAGE_BYTES, cost};
 use super::timers::{Timer, Timers};
@@ -22,14 +23,13 @@ const FIRST_DELAY_MS: u64 = 250;
 /// The longest delay after an attempt. Part of the format.
 const MAX_DELAY_MS: u64 = 60_000;
 
-record! {
-    pub struct SavedJob {
-        pub queue: Text,
-        pub job: Job,
-        /// `None` unless it is delayed.
-        pub timer: Option<Timer>,
-        pub is_set_aside: bool,
-    }
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedJob {
+    pub queue: Text,
+    pub job: Job,
+    /// `None` unless it is delayed.
+    pub timer: Option<Timer>,
+    pub is_set_aside: bool,
 }
 
 #[derive(Clone, Default)]

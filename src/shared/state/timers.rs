@@ -4,13 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-record! {
-    #[derive(Copy)]
-    pub struct Timer {
-        pub length_ms: u64,
-        /// `None` until it begins.
-        pub end_ms: Option<u64>,
-    }
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timer {
+    pub length_ms: u64,
+    /// `None` until it begins.
+    pub end_ms: Option<u64>,
 }
 
 impl Timer {

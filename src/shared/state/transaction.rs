@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::shared::format::Refusal;
-use crate::shared::format::v2::{Effect, ExpectedVersion, HeldClaim, Outcome};
+use crate::shared::format::{Effect, End, ExpectedVersion, HeldClaim, Outcome, Refusal};
 
-use super::{End, Shared, counters, maps, queues};
+use super::{Shared, counters, maps, queues};
 
 impl Shared {
     pub(super) fn transact(

@@ -9,8 +9,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::shared::Shared;
-use crate::shared::format::v2::{Action, Query};
-use crate::shared::format::{self, ClaimId, Command, Message};
+use crate::shared::format::{Action, ClaimId, Query};
 use crate::{Liveness, Replicated, Watch};
 
 use super::machine::Machine;
@@ -18,7 +17,7 @@ use super::{STEP_MS, World};
 
 #[derive(Clone)]
 pub enum Request {
-    Command(Command),
+    Command(Action),
     Ask(Query),
     /// Reads a node that can be behind, and returns `[]` instead of waiting.
     Watch(Query),
@@ -29,7 +28,7 @@ pub enum Request {
 pub type Mailbox = Rc<Cell<Option<(u64, Value)>>>;
 
 enum LogEntry {
-    Command(Command, Mailbox),
+    Command(Action, Mailbox),
     Tick(u64),
     Liveness { member: String, boot_id: u64, up: bool, has_stopped: bool },
 }
@@ -95,7 +94,7 @@ impl Cluster {
                 }
                 Request::Ask(query) => self.machine.ask(query),
                 Request::Watch(query) => {
-                    match self.follower.on_watch(&json!(format::Query::from(query))).unwrap() {
+                    match self.follower.on_watch(&json!(query.envelope())).unwrap() {
                         Watch::Answer(answer) => answer,
                         Watch::Wait(_) => json!([]),
                     }
@@ -122,7 +121,7 @@ impl Cluster {
             LogEntry::Tick(ms) => self.machine.on_tick(ms, self.index),
             LogEntry::Command(command, mailbox) => {
                 let is_awaited = Rc::strong_count(&mailbox) > 1;
-                if matches!(command.0, Message::V2(Action::Claim { .. })) && !is_awaited {
+                if matches!(command, Action::Claim { .. }) && !is_awaited {
                     world.count("unknown but applied");
                 }
                 let reply = self.machine.execute(world, command);

@@ -6,8 +6,9 @@ use std::time::Duration;
 use serde_json::{Value, from_value, json};
 
 use crate::shared::Shared;
-use crate::shared::format::v2::{Action, Effect, Listing, Outcome, Query};
-use crate::shared::format::{self, ClaimId, Command, FORMAT_2_LEVEL, Message, Text, refusal, v1};
+use crate::shared::format::{
+    Action, ClaimId, Effect, End, LEVEL, Listing, Outcome, Query, Text, refusal,
+};
 use crate::{Liveness, Replicated, Restorable};
 
 use super::World;
@@ -27,12 +28,12 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn ask(&self, query: impl Into<format::Query>) -> Value {
-        self.state.on_query(&json!(query.into())).unwrap()
+    pub fn ask(&self, query: Query) -> Value {
+        self.state.on_query(&json!(query.envelope())).unwrap()
     }
 
     fn get(&self, map: &str, key: &str) -> Option<(u64, String)> {
-        from_value(self.ask(v1::Query::Get { map: map.into(), key: key.into() })[0].take()).unwrap()
+        from_value(self.ask(Query::Get { map: map.into(), key: key.into() })[0].take()).unwrap()
     }
 
     fn apply<T: PartialEq>(&mut self, entry: impl Fn(&mut Shared) -> T) -> T {
@@ -54,26 +55,26 @@ impl Machine {
     }
 
     /// Applies a command, and returns its reply.
-    pub fn execute(&mut self, world: &World, command: Command) -> Value {
-        let discarded = match &command.0 {
-            Message::V2(Action::Discard { number, .. }) => self.set_aside_job(*number),
+    pub fn execute(&mut self, world: &World, command: Action) -> Value {
+        let discarded = match &command {
+            Action::Discard { number, .. } => self.set_aside_job(*number),
             _ => None,
         };
-        let reply = match self.apply(|state| state.execute(command.clone(), FORMAT_2_LEVEL)) {
+        let reply = match self.apply(|state| state.execute(command.clone().into(), LEVEL)) {
             Err((reason, _)) if reason == refusal::OLD_SESSION => json!(reason),
-            reply => reply.unwrap(),
+            reply => json!(reply.unwrap()),
         };
-        match command.0 {
-            Message::V1(v1::Action::Push { job, .. }) => self.open(job),
-            Message::V1(v1::Action::Release { id, is_done: true }) if reply == true => {
+        match command {
+            Action::Push { job, .. } => self.open(job),
+            Action::Release { id, end: End::Done } if reply == true => {
                 self.close(world, &self.received_jobs[&id].clone(), "done jobs");
             }
-            Message::V2(Action::Transaction { effects, .. }) => {
+            Action::Transaction { effects, .. } => {
                 let outcome = from_value(reply.clone()).unwrap();
                 effects.into_iter().for_each(|effect| self.on_effect(world, effect, &outcome));
             }
-            Message::V2(Action::Break { .. }) if reply == true => _ = world.count("broken locks"),
-            Message::V2(Action::Retry { .. }) if reply == true => _ = world.count("retried jobs"),
+            Action::Break { .. } if reply == true => _ = world.count("broken locks"),
+            Action::Retry { .. } if reply == true => _ = world.count("retried jobs"),
             _ => discarded.iter().for_each(|job| self.close(world, job, "discarded jobs")),
         }
         reply
@@ -136,11 +137,8 @@ impl Machine {
         let describe = |state| (format!("{state:?}"), Shared::next_tick(state), saved(state));
         let restored = describe(&self.state);
         assert_eq!(restored, describe(&self.original), "a snapshot has changed the state");
-        // A snapshot has format 1 before the first command of format 2.
-        if let (_, _, saved @ Value::Object(_)) = restored {
-            self.check_jobs(world, &saved);
-            self.check_next_tick(saved);
-        }
+        self.check_jobs(world, &restored.2);
+        self.check_next_tick(restored.2);
         world.count("snapshots");
     }
 
@@ -162,12 +160,11 @@ impl Machine {
 
     /// No tick before the requested one has an effect. The ticks for leases would hide a missing
     /// request from the other checks.
-    fn check_next_tick(&self, mut expected: Value) {
+    fn check_next_tick(&self, expected: Value) {
         let next = self.state.next_tick().unwrap_or(Duration::from_secs(1 << 20));
         let Some(earlier) = next.checked_sub(Duration::from_millis(1)) else { return };
         let mut state = self.state.clone();
         state.on_tick(earlier, 0);
-        expected["has_ticks"] = true.into();
         assert_eq!(saved(&state), expected, "the state needs a tick that it does not request");
     }
 
@@ -183,7 +180,7 @@ impl Machine {
 
 /// Returns the fields of a snapshot.
 fn saved(state: &Shared) -> Value {
-    serde_json::from_slice::<Value>(&state.save_snapshot().unwrap()).unwrap()[1].take()
+    json!(state.save())
 }
 
 fn list(list: &Value) -> impl Iterator<Item = &Value> {

@@ -1,4 +1,4 @@
-//! The process of a member or a remote client, at feature level 3.
+//! The process of a member or a remote client.
 //!
 //! `claim.rs`, `claimer.rs`, `keeper.rs` and `transaction.rs` need a real node, a thread and a clock.
 //! So this file mirrors their steps, with the same names, and must change with them. `Tenure` makes
@@ -15,11 +15,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 
-use crate::shared::claim::Release;
 use crate::shared::connection::millis;
-use crate::shared::format::v2::{Action, ClaimState, Effect, ExpectedVersion, HeldClaim};
-use crate::shared::format::v2::{Holder, Outcome, Query, Target};
-use crate::shared::format::{ClaimId, Command, Message, Text, refusal, v1};
+use crate::shared::format::{Action, ClaimId, ClaimState, Effect, End, ExpectedVersion, HeldClaim};
+use crate::shared::format::{Holder, Outcome, Query, Target, Text, refusal};
 use crate::shared::tenure::{Limits, Start, Step, Tenure};
 
 use super::World;
@@ -188,7 +186,7 @@ impl Process {
         let mut at = world.now.get().max(self.cut_off_until.get()) + world.latency();
         let network = &mut self.cluster.borrow_mut().network;
         match request {
-            Request::Command(Command(Message::V2(Action::Renew { .. }))) => {
+            Request::Command(Action::Renew { .. }) => {
                 while world.fault(100) {
                     network.push((world.soon(3_000), request.clone(), Rc::clone(&mailbox)));
                 }
@@ -216,8 +214,8 @@ impl Process {
         self.before(self.world.now.get() + REQUEST_TIMEOUT_MS, reply).await
     }
 
-    pub async fn command(&self, action: impl Into<Command>) -> Result<Value, Error> {
-        self.receive(self.send(Request::Command(action.into()))).await
+    pub async fn command(&self, action: Action) -> Result<Value, Error> {
+        self.receive(self.send(Request::Command(action))).await
     }
 
     /// Returns the result, or nothing if a watch would wait.
@@ -281,7 +279,7 @@ impl Process {
                 Ok(None) => {}
                 Err(Error::TimedOut) => {
                     self.world.count("timed out waits");
-                    let _ = owned.send_release(Release::Unused).await;
+                    let _ = owned.send_release(End::Unused).await;
                     return Err(Error::TimedOut);
                 }
                 Err(error) => return Err(error),
@@ -305,7 +303,7 @@ impl Process {
                     self.sleep_until(self.world.now.get() + 50).await;
                 }
                 (_, None, _) => {
-                    let delay_ms = millis(self.limits().total());
+                    let delay_ms = Some(millis(self.limits().total()));
                     let join = Action::Join { member: self.name.as_str().into(), delay_ms };
                     self.session.set(self.command(join).await?.as_u64());
                     // A member replies only after it has applied the command itself.
@@ -322,7 +320,7 @@ impl Process {
         (target, holder): (&Target, Holder),
         ends_at: u64,
     ) -> Result<Option<ClaimState>, Error> {
-        let (claim, id, label) = (&owned.claim, owned.claim.id, self.name.as_str().into());
+        let (claim, id, label) = (&owned.claim, owned.claim.id, Some(self.name.as_str().into()));
         let reply =
             self.command(Action::Claim { id, target: target.clone(), holder, label }).await?;
         if reply == refusal::OLD_SESSION {
@@ -422,11 +420,11 @@ impl OwnedClaim {
         Ok(outcome)
     }
 
-    pub async fn release(mut self, release: Release) -> Result<(), Error> {
+    pub async fn release(mut self, release: End) -> Result<(), Error> {
         if self.claim.time_left().is_zero() { Ok(()) } else { self.send_release(release).await }
     }
 
-    async fn send_release(&mut self, release: Release) -> Result<(), Error> {
+    async fn send_release(&mut self, release: End) -> Result<(), Error> {
         self.claim.update(Tenure::on_releasing);
         if !self.is_gone {
             self.claim.process.command(self.claim.release_command(release)).await?;
@@ -439,7 +437,7 @@ impl OwnedClaim {
 impl Drop for OwnedClaim {
     fn drop(&mut self) {
         self.claim.update(Tenure::on_releasing);
-        let release = if self.is_started { Release::NotDone } else { Release::Unused };
+        let release = if self.is_started { End::NotDone } else { End::Unused };
         match self.is_gone || self.claim.is_done.get() {
             true => self.claim.is_forgotten.set(true),
             false => Rc::clone(&self.claim).release(release),
@@ -493,23 +491,19 @@ impl Claim {
                     });
                 }
                 Step::Confirm | Step::Wait => {}
-                Step::Release => return self.release(Release::NotDone),
+                Step::Release => return self.release(End::NotDone),
                 Step::Forget => return,
             }
             self.process.sleep_until(self.process.world.now.get() + 1).await;
         }
     }
 
-    fn release_command(&self, release: Release) -> Command {
-        let id = self.id;
-        match release {
-            Release::Unused => Action::Withdraw { id }.into(),
-            _ => v1::Action::Release { id, is_done: matches!(release, Release::Done) }.into(),
-        }
+    fn release_command(&self, end: End) -> Action {
+        Action::Release { id: self.id, end }
     }
 
     /// Sends a release at once, and repeats it until it is committed.
-    fn release(self: Rc<Self>, release: Release) {
+    fn release(self: Rc<Self>, release: End) {
         let release = Request::Command(self.release_command(release));
         let (process, mut sent) = (Rc::clone(&self.process), self.process.send(release.clone()));
         Rc::clone(&process).add_duty(async move {

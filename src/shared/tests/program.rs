@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
-use crate::shared::claim::Release;
-use crate::shared::format::v2::{self, Action, Effect, ExpectedVersion, Outcome, Query, Target};
-use crate::shared::format::{Text, v1};
+use crate::shared::format::{
+    self, Action, Effect, End, ExpectedVersion, Outcome, Query, Target, Text,
+};
 
 use super::process::{Error, OwnedClaim, Process};
 use super::{JobPlan, World};
@@ -40,7 +40,7 @@ pub async fn work(process: Rc<Process>) {
     loop {
         process.sleep_until(world.soon(200)).await;
         if world.fault(100) {
-            let push = v1::Action::Push { queue: QUEUE.into(), job: new_job(world, 0) };
+            let push = Action::Push { queue: QUEUE.into(), job: new_job(world, 0) };
             let _ = process.command(push).await;
         } else if world.fault(100) {
             let (claims, versions, effects) = (vec![], vec![], vec![push_effect(world)]);
@@ -64,7 +64,7 @@ pub async fn work(process: Rc<Process>) {
             Target::Key { .. } => {
                 world.count("held keys");
                 keep(&process, &guard).await;
-                release_or_drop(world, guard, Release::NotDone).await;
+                release_or_drop(world, guard, End::NotDone).await;
             }
         }
     }
@@ -79,7 +79,7 @@ async fn keep(process: &Process, guard: &OwnedClaim) {
     }
 }
 
-async fn release_or_drop(world: &World, guard: OwnedClaim, release: Release) {
+async fn release_or_drop(world: &World, guard: OwnedClaim, release: End) {
     if !world.fault(300) {
         let _ = guard.release(release).await;
     }
@@ -96,7 +96,7 @@ async fn use_lock(process: &Process, guard: OwnedClaim, name: Text) {
         let write = Effect::Put { map, key: name, value, ttl_ms: None };
         let _ = guard.commit(false, vec![], vec![write]).await;
     }
-    release_or_drop(world, guard, Release::NotDone).await;
+    release_or_drop(world, guard, End::NotDone).await;
 }
 
 async fn do_job(process: &Process, guard: OwnedClaim, job: Text) {
@@ -109,7 +109,7 @@ async fn do_job(process: &Process, guard: OwnedClaim, job: Text) {
     }
     keep(process, &guard).await;
     if world.fault(300) {
-        return release_or_drop(world, guard, Release::Done).await;
+        return release_or_drop(world, guard, End::Done).await;
     }
     let (map, ttl_ms) = (Text::from("results"), Some(world.between(1, 2_000)));
     let mut effects = vec![
@@ -147,10 +147,10 @@ async fn intervene(process: &Process) -> Result<(), Error> {
         }
     } else if world.fault(200) {
         let (map, value, expected, ttl_ms) = (HELD.into(), None, None, None);
-        process.command(v1::Action::Write { map, key: name, value, expected, ttl_ms }).await?;
+        process.command(Action::Write { map, key: name, value, expected, ttl_ms }).await?;
     }
     let query = Query::SetAside { queue: QUEUE.into(), after: 0 };
-    for v2::Job { number, .. } in process.ask::<Vec<v2::Job>>(query).await?.concat() {
+    for format::Job { number, .. } in process.ask::<Vec<format::Job>>(query).await?.concat() {
         let action = match world.fault(100) {
             true => Action::Discard { queue: QUEUE.into(), number },
             false => Action::Retry { queue: QUEUE.into(), number },

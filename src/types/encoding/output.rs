@@ -19,9 +19,11 @@ pub(crate) const LARGE_BUFFER_BYTES: usize = 1 << 20;
 /// The result of a command or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
+    /// The result of an untyped state machine.
     Json(Value),
     /// JSON that the client has not decoded yet.
     Text(JsonText),
+    /// A result with its own encoding.
     Bytes(Bytes),
     /// The reason why a typed state machine has no reply. Untyped clients receive it as the JSON
     /// object `{"error": reason}`, which could also be a reply.

@@ -27,7 +27,7 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
 /// marks a restore (`storage::detach`).
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// Returns whether this build can decode the messages of a protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {

@@ -1,0 +1,221 @@
+//! Converts commands, queries and their results between the old formats and the current types.
+
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, from_value, json};
+
+use crate::BoxError;
+use crate::shared::format::{Action, Answer, Command, End, Holder, Query, Refusal, Target};
+use crate::shared::format::{LEVEL, NAME, check_version};
+use crate::types::encoding::output::Output;
+
+use super::OldFormat::{self, One, Two};
+
+/// Returns the command for a cluster with this feature level. The level 0 is unknown.
+pub fn command_at(level: u32, action: Action) -> Command {
+    let old_format = (level < LEVEL).then(|| action_parts(&action)).flatten().map(|it| it.0);
+    Command { action, old_format }
+}
+
+/// Returns the query for a cluster with this feature level, unless it has the current format.
+pub fn query_at(level: u32, query: &Query) -> Option<Value> {
+    let parts = (level < LEVEL).then(|| match query {
+        Query::Get { map, key } => (One, json!(["get", [map, key]])),
+        Query::KeyChanges { map, key, after, base } => {
+            (One, json!(["changes", [map, key, after, base]]))
+        }
+        Query::Counter { name } => (One, json!(["counter", [name]])),
+        Query::Length { queue } => (One, json!(["length", [queue]])),
+        Query::Pause => (One, json!(["pause", []])),
+        Query::Changes { .. }
+        | Query::Count { .. }
+        | Query::Owner { .. }
+        | Query::Claim { .. }
+        | Query::Delay { .. }
+        | Query::SetAside { .. }
+        | Query::List { .. } => (Two, to_pair(json!(query))),
+    });
+    parts.map(message)
+}
+
+/// Returns `None` if only the current format can express the action.
+pub fn write_command(action: &Action) -> Option<Vec<u8>> {
+    action_parts(action).map(|parts| message(parts).to_string().into_bytes())
+}
+
+fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
+    let holder_of = |holder: &Holder| match holder {
+        Holder::Member { name, session } => json!([name, session]),
+        Holder::Lease { ttl_ms } => json!(ttl_ms),
+    };
+    Some(match action {
+        Action::Write { map, key, value, expected, ttl_ms } => {
+            (One, json!(["write", [map, key, value, expected, ttl_ms]]))
+        }
+        Action::Add { counter, amount } => (One, json!(["add", [counter, amount]])),
+        Action::Push { queue, job } => (One, json!(["push", [queue, job]])),
+        Action::Join { member, delay_ms: None } => (One, json!(["join", [member]])),
+        Action::Claim { id, target, holder, label: None } => match target {
+            Target::Lock { name, .. } => (One, json!(["lock", [id, name, holder_of(holder)]])),
+            Target::Job { queue, .. } => (One, json!(["take", [id, queue, holder_of(holder)]])),
+            Target::Key { .. } => return None,
+        },
+        Action::Release { id, end: End::Unused } => (Two, json!(["withdraw", { "id": id }])),
+        Action::Release { id, end } => (One, json!(["release", [id, *end == End::Done]])),
+        Action::Join { .. }
+        | Action::Claim { .. }
+        | Action::Renew { .. }
+        | Action::Break { .. }
+        | Action::Transaction { .. }
+        | Action::Retry { .. }
+        | Action::Discard { .. } => {
+            let mut pair = to_pair(json!(action));
+            convert_enums(&mut pair[1], to_pair);
+            (Two, pair)
+        }
+    })
+}
+
+pub fn read_command(bytes: &[u8]) -> Result<Command, BoxError> {
+    // In a newer format, other bytes follow the JSON.
+    let json = serde_json::Deserializer::from_slice(bytes).into_iter().next();
+    let (format, kind, mut arguments) = parts_of(json.ok_or("the command is empty")??)?;
+    let action = match (format, &*kind) {
+        (One, "write") => {
+            let (map, key, value, expected, ttl_ms) = from_value(arguments)?;
+            Action::Write { map, key, value, expected, ttl_ms }
+        }
+        (One, "add") => {
+            from_value(arguments).map(|(counter, amount)| Action::Add { counter, amount })?
+        }
+        (One, "push") => from_value(arguments).map(|(queue, job)| Action::Push { queue, job })?,
+        (One, "join") => {
+            from_value(arguments).map(|(member,)| Action::Join { member, delay_ms: None })?
+        }
+        (One, "lock" | "take") => {
+            let (id, name, holder): (_, _, Value) = from_value(arguments)?;
+            let target = match &*kind {
+                "lock" => Target::Lock { name, may_wait: true, value: None },
+                _ => Target::Job { queue: name, max_attempts: None },
+            };
+            let holder = match holder.as_u64() {
+                Some(ttl_ms) => Holder::Lease { ttl_ms },
+                None => {
+                    from_value(holder).map(|(name, session)| Holder::Member { name, session })?
+                }
+            };
+            Action::Claim { id, target, holder, label: None }
+        }
+        (One, "renew") => from_value(arguments).map(|(id,)| Action::Renew { ids: vec![id] })?,
+        (One, "release") => {
+            let (id, is_done) = from_value(arguments)?;
+            Action::Release { id, end: if is_done { End::Done } else { End::NotDone } }
+        }
+        (Two, "withdraw") => {
+            let id = arguments.get_mut("id").map(Value::take).unwrap_or_default();
+            Action::Release { id: from_value(id)?, end: End::Unused }
+        }
+        (Two, "join" | "claim" | "renew" | "break" | "transaction" | "retry" | "discard") => {
+            convert_enums(&mut arguments, from_pair);
+            from_value(json!({ kind: arguments }))?
+        }
+        _ => return Err(format!("{NAME} has no command {kind:?} in this version").into()),
+    };
+    Ok(Command { action, old_format: Some(format) })
+}
+
+pub fn read_query(json: &Value) -> Result<(Query, OldFormat), BoxError> {
+    let (format, kind, arguments) = parts_of(json.clone())?;
+    let query = match (format, &*kind) {
+        (One, "get") => from_value(arguments).map(|(map, key)| Query::Get { map, key })?,
+        (One, "changes") => match from_value(arguments)? {
+            (map, Some(key), after, base) => Query::KeyChanges { map, key, after, base },
+            (map, None, after, base) => {
+                Query::Changes { map, prefix: "".into(), after, base, pinned_at: None }
+            }
+        },
+        (One, "counter") => from_value(arguments).map(|(name,)| Query::Counter { name })?,
+        (One, "length") => from_value(arguments).map(|(queue,)| Query::Length { queue })?,
+        (One, "claim") => {
+            from_value(arguments).map(|(id, ticket, ())| Query::Claim { id, ticket })?
+        }
+        (One, "pause") => Query::Pause,
+        (One, _) => return Err(format!("{NAME} has no query {kind:?} in this version").into()),
+        (Two, _) => from_value(json!({ kind: arguments }))?,
+    };
+    Ok((query, format))
+}
+
+pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
+    match (format, answer) {
+        (One, Answer::Flags(flags)) => json!(flags.first()),
+        (One, Answer::Claim(state)) => json!(state.map(|it| (it.ticket, it.token, it.job))),
+        (One, Answer::Page(page)) => {
+            let items =
+                Vec::from_iter(page.items.iter().map(|it| (&it.key, it.version, &it.value)));
+            json!((page.is_reset, page.after, page.base, page.has_more, items))
+        }
+        (_, Answer::Outcome(outcome)) => to_pair(json!(outcome)),
+        (_, answer) => json!(answer),
+    }
+}
+
+pub fn write_reply(result: Result<Answer, Refusal>, format: OldFormat) -> Output {
+    let result = result.map(|answer| write_answer(answer, format));
+    Output::from_reply(&result).unwrap_or_else(|error| Output::Error(error.to_string()))
+}
+
+/// Reads the reply to a command of `command_at`.
+pub fn read_reply<T: DeserializeOwned>(json: Value) -> Result<Result<T, Refusal>, BoxError> {
+    Ok(match from_value(json)? {
+        Ok(answer) => Ok(from_value(from_pair(answer))?),
+        Err(refusal) => Err(refusal),
+    })
+}
+
+/// `pair` is the kind and the arguments.
+fn message((format, mut pair): (OldFormat, Value)) -> Value {
+    let version = if format == One { 1 } else { 2 };
+    json!({ NAME: [version, pair[0].take(), pair[1].take()] })
+}
+
+/// Returns the format, the kind and the arguments of a message.
+fn parts_of(mut message: Value) -> Result<(OldFormat, String, Value), BoxError> {
+    let content = message.get_mut(NAME).map(Value::take).unwrap_or_default();
+    let no_list = || format!("expected an object with a list under the key {NAME:?}");
+    let version = content[0].as_u64().ok_or_else(no_list)?;
+    check_version(version)?;
+    match from_value(content)? {
+        (1, kind, arguments) => Ok((One, kind, arguments)),
+        (2_u64, kind, arguments) => Ok((Two, kind, arguments)),
+        _ => Err(format!("this is no command of {NAME} in version {version}").into()),
+    }
+}
+
+/// Converts the enums in the arguments of an action.
+fn convert_enums(arguments: &mut Value, convert: fn(Value) -> Value) {
+    for (name, value) in arguments.as_object_mut().into_iter().flatten() {
+        match (name.as_str(), value) {
+            ("target" | "holder", value) => *value = convert(value.take()),
+            ("effects", Value::Array(all)) => {
+                all.iter_mut().for_each(|it| *it = convert(it.take()))
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Converts `{KIND: FIELDS}` to `[KIND, FIELDS]`.
+fn to_pair(variant: Value) -> Value {
+    let Value::Object(variant) = variant else { return variant };
+    variant.into_iter().flat_map(|(kind, fields)| [kind.into(), fields]).collect()
+}
+
+/// The inverse of `to_pair`. It returns any other value unchanged.
+fn from_pair(mut pair: Value) -> Value {
+    match pair.as_array_mut().map(Vec::as_mut_slice) {
+        Some([Value::String(kind), fields]) => {
+            Map::from_iter([(kind.clone(), fields.take())]).into()
+        }
+        _ => pair,
+    }
+}
