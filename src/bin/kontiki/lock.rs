@@ -18,13 +18,38 @@ use crate::requests::{SHORT_REQUEST_TIME, Session};
 use crate::structures::check_state_machine;
 use crate::target::Target;
 
-pub const EXIT_CODES: &str = "\
+pub const HELP: &str = "\
 The command receives the fencing token in KONTIKI_LOCK_TOKEN.
 Without --timeout, the wait for the lock has no limit as long as the cluster answers.
+--try never waits for an owner, but it does wait for the lock delay after a failed member.
 
-Signals are passed on to the command. The lock is kept while the command is stopped, and after a
-signal until its background processes have ended. If the lock is lost or kontiki is killed, the
-command and its descendants get SIGTERM, and SIGKILL after an eighth of the lease.
+A second process, lock-holder, holds the lock, so that one of the two survives to end the command.
+On a terminal, an idle sh shows whether a signal was sent to the whole job.
+
+Signals and other events:
+  SIGHUP, SIGINT, SIGQUIT,     The command and its descendants receive it. If it ends the command,
+  SIGTERM                      kontiki dies from it too (except for SIGQUIT), so Ctrl-C ends a
+                               shell loop
+  SIGUSR1, SIGUSR2, SIGALRM    Only the command receives it
+  Ctrl-Z, SIGSTOP              The lock is kept, as with flock
+  the command ends after a     The lock is kept until its background processes have ended, because
+  signal                       they may be cleaning up. This applies if kontiki has received a
+                               signal, or if the exit code is 128 + N
+  the command ends by itself   The lock is released. Background processes continue without it, so
+                               that a script can start a server
+  the lock is lost, or         All processes get SIGTERM, and SIGKILL after an eighth of the lease
+  kontiki is killed
+  lock-holder is killed, or    All processes get SIGKILL at once
+  the lease ends in a suspend
+
+The command can run without the lock in these cases, so it still needs the token:
+  - After a suspend of the machine, it runs until the next check, which is due every 10 ms.
+  - If kontiki and lock-holder are both stopped, the command continues. If lock-holder is killed
+    while kontiki is stopped or dead, the children of the command continue.
+  - kontiki cannot end the processes of another user, such as those of sudo.
+  - Only Linux finds all descendants. On macOS and FreeBSD, signals reach the command's process
+    group, or only the command if there is a terminal. There, it survives a kill of lock-holder.
+  - On Windows, a lost lock ends only the command, and the command survives a kill of kontiki.
 
 Exit codes, besides that of the command (128 + N after the signal N):
   123  the lock was lost, and the command was ended

@@ -126,7 +126,7 @@ enum Command {
     /// Print the reply to an earlier command with this id
     Lookup { id: String },
     /// Run a command while holding a lock, and end it if the lock is lost
-    #[command(after_help = lock::EXIT_CODES)]
+    #[command(after_help = lock::HELP)]
     Lock(lock::Options),
     /// Show the owner of a lock and its waiters. Exits with 4 if it has no owner
     Owner {
