@@ -98,7 +98,7 @@ fn config_can_be_created_from_all_supported_types() {
     let text = path.to_str().unwrap();
     let config = Config::load(path).unwrap();
     let shown = format!("{config:?}");
-    assert!(shown.contains("node0 at 127.0.0.1:5565") && shown.contains("31"), "{shown}");
+    assert!(shown.contains("127.0.0.1:5565") && shown.contains("31"), "{shown}");
     let (owned_text, owned_path) = (text.to_string(), path.to_path_buf());
     let all = [
         converted(&config),
@@ -408,7 +408,7 @@ fn invalid_settings_for_workers_are_rejected() {
 #[test]
 fn founding_is_the_former_name_of_bootstrap() {
     let has_bootstrap = |config: &Config, value: &str| {
-        assert!(format!("{config:?}").contains(&format!("bootstrap: {value:?}")), "{config:?}");
+        assert_same(Ok(config.clone()), file(json!({ "bootstrap": value })));
     };
     let config = Config::try_from(file(json!({"founding": "majority"}))).unwrap();
     has_bootstrap(&config, "majority");
@@ -543,7 +543,7 @@ fn failure_timeouts_are_checked_against_heartbeats() {
     // By default, the timeout depends on the heartbeat interval.
     let slow = json!({"heartbeat_ms": 100, "election_timeout_ms": [300, 600]});
     let shown = format!("{:?}", Config::try_from(file(slow)).expect("valid config"));
-    assert!(shown.contains("failure_timeout_ms: 600"), "{shown}");
+    assert!(shown.contains("failure_timeout_us: 600000"), "{shown}");
 }
 
 #[test]
@@ -568,19 +568,20 @@ fn invalid_files_are_rejected() {
     assert_error(Config::load(&broken.0), name, &["not JSON", "line 2 column", "must be JSON"]);
     for (content, words) in [
         (&b""[..], ["not JSON", "line 1 column 0"]),
-        (b"{\n \xe4}", ["line 2 column 2 is not UTF-8", "save the file as UTF-8"]),
-        (b"\xff\xfe{\0}", ["not UTF-16", "save the file as UTF-8"]),
-        (b"\xff\xfe\0\xd8{\0", ["not UTF-16", "save the file as UTF-8"]),
-        (b"\xff\xfe\0\0{\0\0\0", ["UTF-32", "save the file as UTF-8"]),
+        (b"{\n \xe4}", ["line 2 column 2 is not UTF-8", "in UTF-8"]),
+        (b"\xff\xfe{\0}", ["not UTF-16", "in UTF-8"]),
+        (b"\xff\xfe\0\xd8{\0", ["not UTF-16", "in UTF-8"]),
+        (b"\xff\xfe\0\0{\0\0\0", ["not JSON", "in UTF-8"]),
+        (b"{\0}\0", ["not JSON", "UTF-16 with a byte order mark"]),
         (b"/* a\nb */ {\n/* c */ x}", ["not JSON", "line 3 column 9"]),
         (b"// a\n{ / }", ["unexpected /", "line 2 column 3"]),
         (b"{} /", ["unexpected /", "line 1 column 4"]),
         (b"/* a */ {}\n /* b", ["has no end", "line 2 column 2"]),
         (b"[1,,]", ["not JSON", "line 1 column"]),
         (br#"{"data_dir": "C:\data"}"#, ["invalid escape", "as /"]),
-        (b"# a\ncluster = 'a'", ["TOML is not read", "Deserialize"]),
-        (b"[nodes.a]\nport = 1", ["TOML is not read", "Config::try_from"]),
-        (b"nodes:\n  a: b:1", ["YAML is not read", "Deserialize"]),
+        (b"# a\ncluster = 'a'", ["line 2 column 1", "must be JSON (not TOML or YAML)"]),
+        (b"[nodes.a]\nport = 1", ["line 1 column", "must be JSON (not TOML or YAML)"]),
+        (b"nodes:\n  a: b:1", ["line 1 column", "must be JSON (not TOML or YAML)"]),
         (b"[1, 2]", ["[1,2] (an array)", "an object of keys"]),
         (b"5", ["5 (a number)", "an object of keys"]),
         (b"{} {}", ["not JSON", "trailing characters"]),
@@ -627,7 +628,7 @@ fn nodes_can_be_set_by_a_program() {
     let zoned = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 1, 0, 3);
     assert_error(Config::new([("a", zoned)]), "nodes.a.ip", &["fe80::1%3", "zone"]);
     let six = Config::new([("a", "[::1]:7".parse::<std::net::SocketAddr>().unwrap())]).unwrap();
-    assert!(format!("{six:?}").contains("a at [::1]:7"));
+    assert_eq!(six.address("a"), Some(&"[::1]:7".into()));
 }
 
 #[test]
@@ -645,11 +646,8 @@ fn changed_keys_are_validated_with_the_other_keys() {
     let other = with(json!({"nodes": {"z": node(1)}, "bootstrap": "majority"})).unwrap();
     assert_eq!(other.names().collect::<Vec<_>>(), ["z"]);
     let shown = format!("{other:?}");
-    assert!(shown.contains("heartbeat_ms: 50") && shown.contains("\"majority\""), "{shown}");
-    assert!(
-        format!("{config:?}").contains("bootstrap: \"all\""),
-        "the original config was changed"
-    );
+    assert!(shown.contains("heartbeat_us: 50000") && shown.contains("majority: true"), "{shown}");
+    assert!(format!("{config:?}").contains("majority: false"), "the original config was changed");
 }
 
 fn load(content: impl AsRef<[u8]>) -> Result<Config, Error> {
@@ -664,11 +662,9 @@ fn assert_same(result: Result<Config, Error>, keys: Value) {
 
 /// Returns the text in each encoding that a file may have.
 fn encodings(text: &str) -> Vec<Vec<u8>> {
-    let encode = |text: &str| {
-        let utf16 = |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect();
-        [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
-    };
-    [encode(text), encode(&format!("\u{feff}{text}"))].concat()
+    let marked = format!("\u{feff}{text}");
+    let utf16 = |to_bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(to_bytes).collect();
+    vec![text.into(), marked.clone().into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)]
 }
 
 #[test]
@@ -739,7 +735,7 @@ fn numbers_may_have_quotes_and_durations_may_have_units() {
         assert_same(Config::try_from(file(json!({key: written}))), file(json!({key: meant})));
     }
     let at = "request_timeout_ms";
-    let huge = format!("{}d", u64::MAX);
+    let huge = format!("{}s 1000ms", u64::MAX);
     for bad in ["", "s", ".s", "-5s", "1,5s", "1.2.3s", "5M", "1m30", "1500us", "2h", &huge] {
         assert_rejected(file(json!({at: bad})), at, &[bad, "3600000 (milliseconds)"]);
     }

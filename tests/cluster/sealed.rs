@@ -230,7 +230,7 @@ fn invalid_secret_file_is_rejected_without_showing_it() {
     assert_invalid_file(&path, &["the same secret is listed twice"]);
     write_secrets(&path, &[&"x".repeat(10_000)]);
     assert_invalid_file(&path, &["larger than 4096 bytes"]);
-    fs::write(&path, b"\xff\xfe").expect("a writable file");
+    fs::write(&path, b"\xff\xfe0").expect("a writable file");
     assert_invalid_file(&path, &["not a text"]);
     // Some editors insert a byte order mark.
     write_secrets(&path, &["\u{feff}# of the test", "", SECRET, OTHER_SECRET]);

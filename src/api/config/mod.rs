@@ -898,78 +898,11 @@ macro_rules! from_addresses {
 
 from_addresses!([A; N] where const N, &[A; N] where const N, &[A], Vec<A>, &Vec<A>);
 
-/// Shows the settings, but not the functions.
+/// Shows the settings, but neither the secret nor the functions.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ValidatedConfig {
-            nodes,
-            cluster_name,
-            program_version: _,
-            max_feature_level,
-            data_dir,
-            secret,
-            heartbeat_us,
-            election_timeout_us,
-            failure_timeout_us,
-            request_timeout_us,
-            snapshot_every,
-            snapshot_pause_us: _,
-            snapshot_every_bytes,
-            tick_us,
-            compare_every_us,
-            accept_skipped_until,
-            snapshot_bytes_per_second,
-            busy_poll_us,
-            inline_apply_us,
-            max_value_bytes,
-            datagram_bytes,
-            socket_buffer_bytes,
-            segmentation_offload,
-            bootstrap_by_majority,
-            may_bootstrap,
-            remote_clients,
-            accept_joins,
-            remove_after_us,
-        } = &self.inner.settings;
-        let bootstrap = match (may_bootstrap, bootstrap_by_majority) {
-            (false, _) => "never",
-            (true, true) => "majority",
-            (true, false) => "all",
-        };
-        let nodes: Vec<String> = nodes.iter().map(NodeSettings::to_string).collect();
-        f.debug_struct("Config")
-            .field("nodes", &nodes)
-            .field("cluster", cluster_name)
-            .field("program_version", &self.effective_program_version())
-            .field("max_feature_level", max_feature_level)
-            .field("data_dir", data_dir)
-            .field("secret", secret)
-            .field("heartbeat_ms", &(heartbeat_us / 1000))
-            .field(
-                "election_timeout_ms",
-                &[election_timeout_us.0 / 1000, election_timeout_us.1 / 1000],
-            )
-            .field("failure_timeout_ms", &(failure_timeout_us / 1000))
-            .field("request_timeout_ms", &(request_timeout_us / 1000))
-            .field("snapshot_every", snapshot_every)
-            .field("snapshot_every_bytes", snapshot_every_bytes)
-            .field("tick_ms", &tick_us.map(|interval_us| interval_us / 1000))
-            .field("compare_every_ms", &compare_every_us.map(|interval_us| interval_us / 1000))
-            .field("accept_skipped_until", accept_skipped_until)
-            .field("snapshot_bytes_per_second", snapshot_bytes_per_second)
-            .field("max_value_bytes", max_value_bytes)
-            .field("datagram_bytes", datagram_bytes)
-            .field("segmentation_offload", segmentation_offload)
-            .field("remote_clients", remote_clients)
-            .field("accept_joins", accept_joins)
-            .field("remove_after_ms", &remove_after_us.map(|time_us| time_us / 1000))
-            .field("socket_buffer_bytes", socket_buffer_bytes)
-            .field("busy_poll_us", busy_poll_us)
-            .field("inline_apply_ms", &(inline_apply_us / 1000))
-            .field("bootstrap", &bootstrap)
-            .field("state_machine", &self.inner.state_machine_factory.is_some())
-            .field("on_commit", &self.inner.commit_hooks.len())
-            .finish()
+        // `keys` contains the text of the secret.
+        self.inner.settings.fmt(f)
     }
 }
 
@@ -1079,8 +1012,8 @@ mod tests {
             }))
             .unwrap();
         let settings = config.settings();
-        assert_eq!(settings.nodes[0].to_string(), "x at [::1]:7 (learner)");
-        assert_eq!(settings.nodes[1].to_string(), "y at [::2]:8");
+        let nodes = settings.nodes.iter().map(|node| (node.address.to_string(), node.voter));
+        assert!(nodes.eq([("[::1]:7".to_string(), false), ("[::2]:8".to_string(), true)]));
         let here = std::env::current_dir().unwrap();
         assert_eq!(settings.data_dir, Some(here.join("some/where")));
         assert_eq!(settings.heartbeat_us, 10_000);
@@ -1097,7 +1030,7 @@ mod tests {
         assert!(settings.bootstrap_by_majority);
         let shown = format!("{config:?}");
         let data_dir = if cfg!(windows) { r"some\\where" } else { "some/where" };
-        for part in ["x at [::1]:7 (learner)", "majority", data_dir, "snapshot_every: 3"] {
+        for part in ["[::1]:7", data_dir, "snapshot_every: 3"] {
             assert!(shown.contains(part), "{shown}");
         }
     }

@@ -2,15 +2,9 @@
 
 use serde_json::Value;
 
-/// The units of durations, in nanoseconds.
-const UNITS: [(&[&str], u128); 6] = [
-    (&["us", "µs", "μs"], 1_000),
-    (&["ms"], 1_000_000),
-    (&["s", "sec", "second", "seconds"], 1_000_000_000),
-    (&["m", "min", "minute", "minutes"], 60_000_000_000),
-    (&["h", "hour", "hours"], 3_600_000_000_000),
-    (&["d", "day", "days"], 86_400_000_000_000),
-];
+/// Maximum number of digits in a duration. `humantime` panics on a sum of exactly 2^64 seconds,
+/// which needs more digits. The longest valid duration has 13 digits in microseconds.
+const MAX_DURATION_DIGITS: usize = 16;
 
 /// Returns the value if it is a whole number that is not negative, with or without quotes.
 pub(super) fn whole_number(value: &Value) -> Option<u64> {
@@ -40,28 +34,9 @@ pub(super) fn time_unit(key: &str) -> Option<(&'static str, u128)> {
 pub(super) fn in_unit_of(key: &str, value: &Value) -> Option<u64> {
     whole_number(value).or_else(|| {
         let (_, unit_ns) = time_unit(key)?;
-        let duration_ns = parse_duration_ns(value.as_str()?)?;
+        let digits = |text: &str| text.bytes().filter(u8::is_ascii_digit).count();
+        let text = value.as_str().filter(|text| digits(text) <= MAX_DURATION_DIGITS)?;
+        let duration_ns = humantime::parse_duration(text).ok()?.as_nanos();
         u64::try_from(duration_ns / unit_ns).ok().filter(|_| duration_ns % unit_ns == 0)
     })
-}
-
-/// Parses a duration such as `5s`, `1.5 s` or `1m30s`.
-fn parse_duration_ns(text: &str) -> Option<u128> {
-    let (mut rest, mut total_ns) = (text.trim(), 0_u128);
-    loop {
-        let (number, after) = rest.split_at(rest.find(char::is_alphabetic)?);
-        let unit_len = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(unit_len);
-        let (_, unit_ns) = UNITS.iter().find(|(names, _)| names.contains(&unit))?;
-        let number = number.trim();
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let digits = whole_number(&format!("{whole}{fraction}").into())?;
-        let scale = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-        let scaled_ns = u128::from(digits) * unit_ns;
-        total_ns = total_ns.checked_add(scaled_ns / scale).filter(|_| scaled_ns % scale == 0)?;
-        if after.is_empty() {
-            return Some(total_ns);
-        }
-        rest = after;
-    }
 }

@@ -19,7 +19,7 @@ use super::values::{self, duplicate_error};
 /// Maximum size of a config file. A larger file is certainly not a config file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-const JSON_REMEDY: &str = "the file must be JSON, such as {\"nodes\": {\"node0\": {\"ip\": \"127.0.0.1\", \"port\": 5565}}}";
+const JSON_EXAMPLE: &str = r#"{"nodes": {"node0": {"ip": "127.0.0.1", "port": 5565}}}"#;
 
 /// Parses the contents of the file at this path: JSON with comments and trailing commas. Duplicate
 /// keys are errors.
@@ -32,26 +32,16 @@ pub(super) fn parse_keys(bytes: &[u8], path: &Path) -> Result<Value, Error> {
             "pass the path of a JSON file with the nodes",
         ));
     }
-    let text = text::decode(bytes).map_err(|problem| {
-        Error::config(&file_name, format!("not JSON: {problem}"), "save the file as UTF-8")
-    })?;
-    let problem = match parse_json(&text) {
+    let problem = match text::decode(bytes).and_then(|text| parse_json(&text)) {
         Ok(keys) => return keys,
         Err(problem) => problem,
     };
-    if let Some(format) = other_format(&text, path) {
-        return Err(Error::config(
-            file_name,
-            format!("the file looks like {format}, and {format} is not read (as JSON: {problem})"),
-            format!(
-                "write JSON, or parse the {format} in the program and pass the result: Config \
-                 implements Deserialize, and Config::try_from accepts a serde_json::Value"
-            ),
-        ));
-    }
     let remedy = match problem.starts_with("invalid escape") {
-        true => "write each \\ of a path as \\\\ or as /",
-        false => JSON_REMEDY,
+        true => "write each \\ of a path as \\\\ or as /".to_string(),
+        false => format!(
+            "the file must be JSON (not TOML or YAML) in {}, such as {JSON_EXAMPLE}",
+            text::ENCODINGS
+        ),
     };
     Err(Error::config(file_name, format!("not JSON: {problem}"), remedy))
 }
@@ -83,24 +73,6 @@ fn strip_comments(text: &str) -> Result<Vec<u8>, String> {
     }
     let keep_line_feed = |(old, new): (&u8, u8)| if *old == b'\n' { b'\n' } else { new };
     Ok(original.iter().zip(json).map(keep_line_feed).collect())
-}
-
-/// Returns the format of a file that is not JSON, if its name or its first line shows it.
-fn other_format(text: &str, path: &Path) -> Option<&'static str> {
-    let has_extension = |name| path.extension().is_some_and(|it| it.eq_ignore_ascii_case(name));
-    let line = text.lines().map(str::trim).find(|it| !it.is_empty() && !it.starts_with('#'))?;
-    let is_key = |key: &str| {
-        key.starts_with(char::is_alphabetic)
-            && key.trim_end().chars().all(|c| c.is_alphanumeric() || "_-.\"".contains(c))
-    };
-    let is_key_before = |end, line: &str| line.split_once(end).is_some_and(|(key, _)| is_key(key));
-    let is_table = line.starts_with('[') && is_key_before(']', line.trim_start_matches('['));
-    match () {
-        _ if has_extension("toml") || is_table || is_key_before('=', line) => Some("TOML"),
-        _ if has_extension("yaml") || has_extension("yml") => Some("YAML"),
-        _ if line == "---" || is_key_before(':', line) => Some("YAML"),
-        _ => None,
-    }
 }
 
 /// Returns the path as it is shown in messages.

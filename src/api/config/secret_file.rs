@@ -36,11 +36,12 @@ pub(super) fn load(path: &Path) -> Result<Keyring, Error> {
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(config_error(format!("larger than {MAX_FILE_BYTES} bytes"), REMEDY));
     }
+    let remedy = format!("{REMEDY}; the file must be {}", text::ENCODINGS);
     let text = text::decode(&bytes)
-        .map_err(|problem| config_error(format!("not a text file: {problem}"), REMEDY))?;
+        .map_err(|problem| config_error(format!("not a text file: {problem}"), &remedy))?;
     let lines = text.lines().map(str::trim);
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
-    Keyring::parse(lines).map_err(|problem| config_error(problem, REMEDY))
+    Keyring::parse(lines).map_err(|problem| config_error(problem, &remedy))
 }
 
 /// Returns an error if too many users can access a secret file: the problem and how to solve it.

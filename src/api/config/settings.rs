@@ -1,14 +1,12 @@
 //! The settings of a cluster, as they are after validation.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::api::error::Error;
 use crate::types::keyring::Keyring;
 use crate::types::liveness::Tags;
-use crate::types::membership::DEFAULT_PRIORITY;
 use crate::types::membership::address::NodeAddress;
 
 /// Upper limit of the setting `max_value_bytes`.
@@ -140,19 +138,6 @@ pub(crate) struct NodeSettings {
     pub(crate) voter: bool,
     pub(crate) priority: u8,
     pub(crate) tags: Tags,
-}
-
-impl fmt::Display for NodeSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.name, self.address)?;
-        if let Some(listen) = self.listen {
-            write!(f, " (listens at {listen})")?;
-        }
-        if self.priority != DEFAULT_PRIORITY {
-            write!(f, " (priority {})", self.priority)?;
-        }
-        if self.voter { Ok(()) } else { f.write_str(" (learner)") }
-    }
 }
 
 /// Returns the absolute path. A relative path is relative to `base_dir`. Paths are resolved only

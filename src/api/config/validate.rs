@@ -6,7 +6,6 @@
 //! - Its errors print the invalid value, which may be a secret.
 //! - Its errors state neither the valid range nor a similar key.
 //! - It accepts a node that is listed twice.
-//! - It needs a procedural macro, which slows down the first build.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;

@@ -121,32 +121,15 @@ pub(super) fn join_names(names: &[&str]) -> String {
 
 /// Returns a question with the most similar name, or an empty text if no name is similar.
 pub(super) fn did_you_mean(input: &str, names: &[&str]) -> String {
-    let lower = input.to_lowercase();
-    let is_similar = |name: &&&str| distance(&lower, &name.to_lowercase()) <= 1 + input.len() / 6;
-    match names.iter().filter(is_similar).min_by_key(|name| distance(&lower, name)) {
+    // The time of a comparison grows with the length of the input.
+    if input.len() > 2 * MAX_NAME_BYTES {
+        return String::new();
+    }
+    let distance = |name: &&&str| strsim::levenshtein(&input.to_lowercase(), &name.to_lowercase());
+    match names.iter().min_by_key(distance).filter(|name| distance(name) <= 1 + input.len() / 6) {
         Some(name) => format!("did you mean {}? ", quoted(name)),
         None => String::new(),
     }
-}
-
-/// Returns the number of letters to insert, remove or replace (Levenshtein distance). For texts
-/// that are much longer than all names, returns their length.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    if a.len().max(b.len()) > 2 * MAX_NAME_BYTES {
-        return a.len().max(b.len());
-    }
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.iter().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, to) in b.iter().enumerate() {
-            let change = diagonal + usize::from(from != to);
-            diagonal = row[j + 1];
-            row[j + 1] = change.min(diagonal + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 /// Returns the path of a node's key or, if `key` is empty, of the node itself.
@@ -169,14 +152,6 @@ pub(super) fn quoted(key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn levenshtein_distances() {
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("heartbeat_ms", "hartbeat_ms"), 1);
-        assert_eq!(distance("same", "same"), 0);
-    }
 
     #[test]
     fn long_values_are_truncated_between_characters() {

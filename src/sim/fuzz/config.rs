@@ -31,7 +31,7 @@ pub fn config(input: &[u8]) {
     };
     check_rules(config.settings());
     let shown = format!("{config:?}");
-    assert!(shown.contains("heartbeat_ms"), "{shown}");
+    assert!(shown.contains("heartbeat_us"), "{shown}");
     let keys = Value::Object(config.keys().clone());
     let written = serde_json::to_vec(&keys).expect("the keys are valid JSON");
     let assert_same = |other: Result<Config, Error>, when: &str| {
