@@ -197,8 +197,8 @@ mod tests;
 mod transport;
 mod types;
 
-pub use api::client::{Pending, Reply, Request, block_on};
-pub use api::combined::{Combined, Extension};
+pub use api::client::{Pending, Reply, Request};
+pub use api::combined::Combined;
 pub use api::config::Config;
 #[allow(deprecated)]
 pub use api::deprecated::{Committed, Member, Verdict};
@@ -212,14 +212,20 @@ pub use api::replicated::{Codec, CommandValidator, Fatal, Replicated, Restorable
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use api::watch::{Topic, Watch};
-pub use runtime::clock::monotonic_time;
 pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
 pub use runtime::remote::Remote;
 pub use runtime::typed_client::{Client, Endpoint, PendingReply};
-pub use storage::{inspect, inspect_summary};
+pub use storage::inspect;
 pub use types::membership::address::NodeAddress;
+
+// Only for the program, the Python package and the tests. They can change in any release.
+#[doc(hidden)]
+pub use {
+    api::client::block_on, api::combined::Extension, runtime::clock::monotonic_time,
+    storage::inspect_summary,
+};
 
 /// Functions for the Python package, beyond the public API. They can change in any release.
 #[doc(hidden)]

@@ -36,7 +36,7 @@ pub trait Extension: Replicated + Default {
 /// The state machine `M` of a program together with an extension `E`, such as
 /// [`Shared`](crate::shared::Shared).
 ///
-/// The extension receives the commands and queries with its [name](Extension::NAME), and `M` all
+/// The extension receives the commands and queries with its name, and `M` all
 /// others. A [`Client`](crate::Client) of either type works with the node.
 ///
 /// Until its first command, the extension receives no ticks or liveness changes, and snapshots

@@ -113,6 +113,7 @@ impl Entry {
     /// Returns the [feature level](crate::guide::operations#upgrades) of the cluster at this point of
     /// the log. It is the same on all nodes that apply the entry. Returns `u32::MAX` for an entry
     /// from [`new`](Entry::new), and may do so for the entry in a [`Status`](crate::Status).
+    #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {
         self.feature_level
     }

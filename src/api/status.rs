@@ -287,7 +287,7 @@ impl Liveness {
     }
 
     /// Returns this change with another value of [`follows_stop`](Liveness::follows_stop).
-    pub fn after_stop(self, follows_stop: bool) -> Liveness {
+    pub(crate) fn after_stop(self, follows_stop: bool) -> Liveness {
         Liveness { follows_stop, ..self }
     }
 
@@ -296,7 +296,7 @@ impl Liveness {
     ///
     /// Only a state machine learns this, in `on_liveness_change`, and the value is the same on all
     /// nodes from feature level 3 on. In a [`Status`], it is `false`, so comparisons ignore it.
-    pub fn follows_stop(&self) -> bool {
+    pub(crate) fn follows_stop(&self) -> bool {
         self.follows_stop
     }
 }

@@ -46,7 +46,7 @@
 //! - All nodes agree on the program version of each entry. A node stops if its program is too old.
 //! - Every snapshot of your state machine succeeds.
 //!
-//! At the end, [`linearizability`] checks the answers that the clients received, unless you test
+//! At the end, the simulator checks that the answers to clients are linearizable, unless you test
 //! your own state machine. This check does not depend on Raft. Local queries may see an old state,
 //! so they are compared with the [age](crate::Reply::age) in their replies instead. If a property
 //! does not hold, the run ends with a [`Violation`], which contains the property, its source and
@@ -141,6 +141,7 @@ mod faults;
 pub mod fuzz;
 pub(crate) mod harness;
 mod kv_machine;
+#[doc(hidden)]
 pub mod linearizability;
 pub(crate) mod nemesis;
 pub(crate) mod network;
@@ -174,6 +175,7 @@ pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
 pub use self::faults::Faults;
 pub use self::report::{Report, Violation};
 pub use self::rng::SimRng;
+#[doc(hidden)]
 pub use self::wan::{WanReport, WanRun};
 #[allow(deprecated)]
 pub use crate::sim::deprecated::{

@@ -34,8 +34,8 @@ use super::segment::{FrameIter, LogFrame, heads_from, written_len};
 use super::snapshot_file::read_head;
 use super::{migrate, node_file, obsolete, snapshots};
 
-/// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text. The summary of
-/// [`inspect_summary`] comes first. The details follow after an empty line: each file, each record
+/// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text. A summary
+/// comes first. The details follow after an empty line: each file, each record
 /// with its position, indexes, terms and votes, each snapshot, and any damage with its remedy.
 /// Returns whether a node could start with the files.
 ///

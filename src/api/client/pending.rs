@@ -50,13 +50,6 @@ const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 ///     std::thread::yield_now();
 /// }
 ///
-/// // Block for a limited time.
-/// let mut pending = node.client_request(json!(3))?;
-/// match pending.wait_timeout(Duration::from_secs(5))? {
-///     Some(reply) => println!("committed at {}", reply.index),
-///     None => println!("still pending"),
-/// }
-///
 /// // Await the answer, with any runtime.
 /// async fn commit(node: &RaftNode) -> Result<u64, kontiki::RequestError> {
 ///     Ok(node.client_request(json!(4))?.await?.index)
@@ -115,6 +108,7 @@ impl Pending {
     /// # Errors
     ///
     /// Like [`wait`](Pending::wait). The end of the time limit is no error.
+    #[doc(hidden)]
     pub fn wait_timeout(&mut self, limit: Duration) -> Result<Option<Reply>, RequestError> {
         if limit.is_zero() {
             return self.try_reply();

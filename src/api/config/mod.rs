@@ -335,12 +335,13 @@ impl Config {
     }
 
     /// Returns the maximum of `election_timeout_ms`. A failover usually takes less than this time.
+    #[doc(hidden)]
     pub fn max_election_time(&self) -> Duration {
         Duration::from_micros(self.settings().election_timeout_us.1)
     }
 
     /// Returns `failure_timeout_ms`, the time without an answer after which a member is marked down.
-    pub fn failure_detection_time(&self) -> Duration {
+    pub(crate) fn failure_detection_time(&self) -> Duration {
         Duration::from_micros(self.settings().failure_timeout_us)
     }
 
@@ -457,6 +458,7 @@ impl Config {
     /// assert!(config.node_dir("node0").is_some_and(|dir| dir.ends_with("data/node0")));
     /// # Ok::<(), kontiki::Error>(())
     /// ```
+    #[doc(hidden)]
     pub fn node_dir(&self, name: &str) -> Option<PathBuf> {
         let node = self.inner.settings.node(name).ok()?;
         Some(self.inner.settings.data_dir.as_ref()?.join(&node.name))

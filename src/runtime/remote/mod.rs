@@ -110,13 +110,6 @@ impl Remote {
         self.handle.close(limit)
     }
 
-    /// Lets [`close`](Remote::close) report a write that has failed before it was sent. Call it if a
-    /// library on top of this client holds such an error, and its caller has dropped the result.
-    pub fn report_failure(&self, reason: impl fmt::Display) {
-        let origin = self.client_side().origin(&WriteKind::REQUEST);
-        drop(client_side::failed(RequestError::Invalid { reason: reason.to_string() }, origin));
-    }
-
     /// Returns a handle that does not keep the client running, for example for a background thread.
     /// After the end of the client, its requests fail with [`Stopped`](RequestError::Stopped).
     pub fn weak(&self) -> Remote {
@@ -130,12 +123,14 @@ impl Remote {
     }
 
     /// Returns the config of this client.
+    #[doc(hidden)]
     pub fn config(&self) -> &Config {
         &self.handle.config
     }
 
     /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
     /// reported, without blocking. It is 0 before the first request, and for nodes of release 0.1.0.
+    #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {
         self.handle.feature_level()
     }

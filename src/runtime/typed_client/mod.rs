@@ -128,6 +128,7 @@ impl<M: StateMachine> Client<M> {
     }
 
     /// Returns the config of the node.
+    #[doc(hidden)]
     pub fn config(&self) -> &Config {
         self.node.config()
     }
@@ -243,7 +244,7 @@ impl<M: StateMachine> Client<M> {
 
 impl<M> Client<M, Remote> {
     /// Returns the remote client.
-    pub fn cluster(&self) -> &Remote {
+    pub(crate) fn cluster(&self) -> &Remote {
         &self.node
     }
 }
@@ -275,7 +276,7 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
 
     /// Returns a client whose requests overtake the others of its [`Remote`]. See
     /// [`Request::urgent`].
-    pub fn urgent(&self) -> Client<M, E> {
+    pub(crate) fn urgent(&self) -> Client<M, E> {
         Client { is_urgent: true, ..self.clone() }
     }
 
@@ -325,6 +326,7 @@ impl<M: StateMachine, E: Endpoint> Client<M, E> {
 }
 
 /// The receiver of the requests of a [`Client`]: a [`RaftNode`] or a [`Remote`].
+#[doc(hidden)]
 pub trait Endpoint: Clone {
     /// Sends a request, like [`RaftNode::client_request`].
     fn send(&self, request: Request) -> Result<Pending, RequestError>;
