@@ -8,9 +8,9 @@ from pathlib import Path
 from kontiki_raft import Fatal, Replicated, command, query
 
 NAMES = ["node0", "node1", "node2"]
-# The folder in which `.ci/build-release` has built the last release.
+# The folder in which `.ci/build-release` has built the latest release.
 RELEASES = os.environ.get("KONTIKI_RELEASES")
-RELEASE = Path(RELEASES, "86f6c7bd") if RELEASES else None
+RELEASE = Path(RELEASES, "c8accdd7") if RELEASES else None
 
 
 class SoldOut(Exception):

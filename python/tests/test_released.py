@@ -1,4 +1,4 @@
-"""The package keeps the names and the data of release 86f6c7bd."""
+"""The package keeps the names of the latest release, and the data of all releases."""
 
 import json
 from pathlib import Path
@@ -14,7 +14,6 @@ DATA = Path(__file__).parents[2] / "tests/released/0.1.0/data_86f6c7bd"
 DESCRIBE = """
     import importlib, inspect, json, sys
     sys.path[:0] = sys.argv[1:]
-    modules = "client config errors lite node pending replicated request shared status".split()
     items = {}
 
     def describe(path, item):
@@ -37,15 +36,8 @@ DESCRIBE = """
 
     package = importlib.import_module("kontiki_raft")
     for name in package.__all__:
-        items[name] = {"bases": [], "parameters": []}
-    for module in [importlib.import_module(f"kontiki_raft.{name}") for name in modules]:
-        for name, item in vars(module).items():
-            owner = getattr(item, "__module__", None)
-            is_public = inspect.isclass(item) and name != "Driver" or name in package.__all__
-            if is_public and name[0] != "_" and str(owner).startswith("kontiki_raft."):
-                # This build may have moved an item, if its former module imports it.
-                if owner == module.__name__ or not sys.argv[1:]:
-                    describe(f"{module.__name__}.{name}", item)
+        describe(name, getattr(package, name))
+    describe("lite.RaftNode", importlib.import_module("kontiki_raft.lite").RaftNode)
     print(json.dumps(items))
 """
 
@@ -54,7 +46,7 @@ DESCRIBE = """
 def test_each_public_name_and_parameter_of_the_release_exists(spawn):
     children = [spawn(DESCRIBE, RELEASE / "python"), spawn(DESCRIBE)]
     released, current = (json.loads(child.communicate(timeout=60)[0]) for child in children)
-    assert "kontiki_raft.shared.Guard.release" in released
+    assert "Guard.release" in released
     assert released.keys() - current.keys() == set()
     for path, old in released.items():
         assert set(old["bases"]) <= set(current[path]["bases"]), path
@@ -80,8 +72,10 @@ def create_files(directory, text):
         (directory / name).write_bytes(content)
 
 
-def test_a_directory_of_the_release_opens_with_failed_and_unknown_commands(tmp_path):
-    """`tests/released/0.1.0/write_python_86f6c7bd.py` describes the data."""
+def test_a_directory_of_86f6c7bd_opens_with_failed_and_unknown_commands(tmp_path):
+    """The snapshot and the entries after it each contain a command with an id, one that has raised
+    an exception, and one that the class does not have.
+    """
     create_files(tmp_path / "node0", (DATA / "python.txt").read_text())
     config = Config.local(["node0"]).replace(data_dir=tmp_path, request_timeout_ms=40_000)
     for start in [1, 2]:

@@ -13,7 +13,6 @@ from kontiki_raft import (
     Conflict,
     Lost,
     RaftNode,
-    Refused,
     Remote,
     Request,
     Shared,
@@ -141,11 +140,9 @@ def test_a_class_and_the_structures_share_a_node_and_its_snapshots(tmp_path):
         assert SharedClient(remote).counter("visits").get().wait() == 30
 
 
-def test_below_level_3_new_calls_name_the_level():
-    config = Config.local(["a"]).replace(max_feature_level=2)
+def test_a_node_and_a_remote_client_report_the_feature_level():
+    config = Config.local(["a"]).replace(max_feature_level=3)
     with RaftNode(config, "a", Shared) as node, Remote(config) as remote:
-        with pytest.raises(Refused, match="feature level 3"):
-            SharedClient(remote).counter("visits").set(1).wait()
         remote.client_request(Request.compare_states().urgent()).wait()
-        assert node.check_committed_entry().feature_level == 2
-        eventually(lambda: remote.feature_level == 2)
+        assert node.check_committed_entry().feature_level == 3
+        eventually(lambda: remote.feature_level == 3)

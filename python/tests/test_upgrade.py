@@ -1,4 +1,4 @@
-"""A rolling upgrade of nodes with `Shared` from release 86f6c7bd, while clients of both use them.
+"""A rolling upgrade of nodes with `Shared` from the latest release, with old and new clients.
 
 `KONTIKI_RELEASES` is the folder of `.ci/build-release`, and `KONTIKI_PROGRAM` is the program
 `kontiki` of this build.
@@ -15,11 +15,12 @@ from pathlib import Path
 import pytest
 from support import NAMES, RELEASE, eventually, free_ports
 
-from kontiki_raft import Remote, SharedClient
+from kontiki_raft import Config, RaftNode, Remote, SharedClient
 
 pytestmark = pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
 
 BUILDS = ["old", "new"]
+RELEASE_LEVEL = 3
 # Runs until the test creates the file `end`, or deletes its folder.
 HOLD = "echo $KONTIKI_LOCK_TOKEN > $0; while [ -e $0 ] && [ ! -e end ]; do sleep 0.1; done"
 SECTION = "for step in 1 2; do echo $KONTIKI_LOCK_TOKEN $0 >> sections; sleep 0.01; done"
@@ -34,7 +35,8 @@ class Site:
         self.loops = []
         addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
         config = {"nodes": dict(zip(NAMES, addresses, strict=True)), "data_dir": "data"}
-        config |= {"tick_ms": 100, "snapshot_every": 40, "election_timeout_ms": [300, 500]}
+        config |= {"snapshot_every": 40, "election_timeout_ms": [300, 500]}
+        config |= {"max_feature_level": RELEASE_LEVEL}
         # A busy machine must not take the locks of a member.
         config |= {"failure_timeout_ms": 30_000, "request_timeout_ms": 30_000}
         (folder / "cluster.json").write_text(json.dumps(config))
@@ -111,6 +113,12 @@ def program(build):
     return RELEASE / "kontiki" if build == "old" else Path(os.environ["KONTIKI_PROGRAM"])
 
 
+def highest_level():
+    """Returns the feature level at which a new cluster of this build starts."""
+    with RaftNode(Config.local(["a"]), "a") as node:
+        return eventually(lambda: node.check_committed_entry().feature_level)
+
+
 @pytest.fixture
 def site(tmp_path):
     site = Site(tmp_path)
@@ -140,7 +148,8 @@ def check_cluster(site, tokens):
         for build in BUILDS:
             assert site.ask(f"{build}-python", f"try {lock}") == "None", (build, lock)
     for build in BUILDS:
-        site.run(build, "compare")
+        # A difference fails at once. A node can remain unchecked while it catches up.
+        eventually(lambda build=build: site.run(build, "compare") == f"equal: {', '.join(NAMES)}\n")
 
 
 def replace(site, name, build):
@@ -161,18 +170,31 @@ def test_old_and_new_clients_keep_their_locks_and_lose_nothing(site):
     replace(site, "node0", "new")
     tokens["node0"] = int(site.ask("node0", "hold node0"))
     check_cluster(site, tokens)
-    # Until the level rises, a node can return to the release with the files of this build.
-    for name, build in [("node1", "new"), ("node1", "old"), ("node1", "new"), ("node2", "new")]:
+    # With `max_feature_level`, a node can return to the release with the files of this build.
+    for name, build in [("node1", "new"), ("node2", "new"), ("node1", "old")]:
         replace(site, name, build)
         check_cluster(site, tokens)
 
+    config = json.loads((site.folder / "cluster.json").read_text())
+    del config["max_feature_level"]
+    (site.folder / "next.json").write_text(json.dumps(config))
+    (site.folder / "next.json").replace(site.folder / "cluster.json")
+    # A restart ends the locks of a member.
+    assert site.ask("node0", "release node0") == "None"
+    for name in ["node0", "node2"]:
+        replace(site, name, "new")
+    tokens["node0"] = int(site.ask("node0", "hold node0"))
+    replace(site, "node1", "new")
+    level = highest_level()
+
     def has_risen():
         site.check_clients()
-        return "at feature level 3" in site.try_run("new", "inspect", "--all", "data/node0").stdout
+        statuses = json.loads(site.try_run("new", "status", "--json").stdout)
+        return all(it.get("feature_level") == level for it in statuses.values())
 
     eventually(has_risen)
     check_cluster(site, tokens)
-    # A lock of level 3 also excludes the old clients, and survives a restart of a node.
+    # A lock of the highest level also excludes the old clients, and survives a restart of a node.
     tokens["later"] = int(site.ask("new-python", "hold later"))
     replace(site, "node1", "new")
     check_cluster(site, tokens)

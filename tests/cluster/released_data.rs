@@ -170,7 +170,11 @@ fn a_migrated_node_continues_with_its_state_and_request_ids() {
     assert_eq!(describe(&original), text);
 }
 
-/// `write_cluster_12069e1.rs` describes the data.
+/// | node in `cluster_12069e1` | log |
+/// |---|---|
+/// | `node0` | the leader, with the commands 0 to 69 and the uncommitted command 70 |
+/// | `node1` | the commands 0 to 69 |
+/// | `node2` | replaces a lost log; has a snapshot of the leader, and the commands up to 49 |
 #[test]
 fn a_migrated_cluster_continues_with_all_its_data() {
     let addresses = [9761, 9762, 9763].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));

@@ -14,6 +14,7 @@ pub mod processes;
 pub mod program;
 pub mod proxy;
 pub mod relay;
+pub mod release;
 pub mod rng;
 pub mod secret_variants;
 mod set_on_drop;

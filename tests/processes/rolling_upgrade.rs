@@ -1,5 +1,5 @@
-//! Upgrades of a cluster from each release while clients send requests. `KONTIKI_RELEASES` is the
-//! folder in which `.ci/build-release` has built them. Without it, both versions are this build.
+//! Upgrades of a cluster from the latest release while clients send requests. `KONTIKI_RELEASES` is
+//! the folder in which `.ci/build-release` has built it. Without it, both versions are this build.
 //! `KONTIKI_FOREIGN_NODE` is the example `node` for another processor, which `.ci/arm` builds.
 
 use std::path::{Path, PathBuf};
@@ -7,58 +7,24 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
+use kontiki::Remote;
 use serde_json::{Map, Value, json};
 
 use crate::common::processes::{Cluster, NAMES, Node, wait_until};
 use crate::common::program::{has_passed_in_namespace, program};
+use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL, released};
 
 /// Longest time without a commit while a node is replaced. An election takes less than half a
 /// second, but the machine may be busy.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
 
-/// Start of the log message with which a leader raises the versions of the cluster.
-const VERSIONS_RISE: &str = "all members support";
-
-/// The highest feature level of this build.
-const FEATURE_LEVEL: u32 = 3;
-
-#[derive(Clone, Copy)]
-struct Release {
-    commit: &'static str,
-    feature_level: u32,
+/// Returns the example `node` of the release.
+fn old_program() -> PathBuf {
+    released("node").unwrap_or_else(program)
 }
-
-impl Release {
-    /// Returns its example `node`.
-    fn program(self) -> PathBuf {
-        let releases = env::var_os("KONTIKI_RELEASES").map(PathBuf::from);
-        releases.map_or_else(program, |folder| folder.join(self.commit).join("node"))
-    }
-}
-
-/// Runs each of these functions as a test with each release.
-macro_rules! for_each_release {
-    ($($test:ident),+ $(,)?) => {
-        mod from_d434b643 {
-            $(#[test] fn $test() { super::$test(super::Release { commit: "d434b643", feature_level: 1 }) })+
-        }
-        mod from_86f6c7bd {
-            $(#[test] fn $test() { super::$test(super::Release { commit: "86f6c7bd", feature_level: 2 }) })+
-        }
-    };
-}
-
-for_each_release!(
-    a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients,
-    with_max_feature_level_all_nodes_can_return_to_the_previous_release,
-    an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader,
-    with_max_feature_level_each_release_restores_the_snapshots_of_the_other,
-);
 
 fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
-    let mut command = Command::new(program);
-    command.args(cluster.arguments(name)).env("RUST_LOG", format!("debug/{VERSIONS_RISE}"));
-    Node::spawn(name, &mut command)
+    Node::spawn(name, Command::new(program).args(cluster.arguments(name)).env_remove("RUST_LOG"))
 }
 
 /// Commits groups of values until `is_over`. Returns their number, and the longest time that a
@@ -82,7 +48,7 @@ fn commit_until(node: &mut Node, is_over: impl Fn() -> bool) -> (usize, Duration
     (number, longest)
 }
 
-/// Three nodes that start with a release, and with its feature level as `max_feature_level`.
+/// Three nodes that start with the release, and with a `max_feature_level`.
 struct Upgrade {
     nodes: [Node; 3],
     cluster: Cluster,
@@ -90,9 +56,9 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn new(release: Release, mut keys: Value) -> Upgrade {
-        keys["max_feature_level"] = json!(release.feature_level);
-        Upgrade::from_program(&release.program(), keys)
+    fn new(feature_level: u32, mut keys: Value) -> Upgrade {
+        keys["max_feature_level"] = json!(feature_level);
+        Upgrade::from_program(&old_program(), keys)
     }
 
     fn from_program(program: &Path, keys: Value) -> Upgrade {
@@ -157,15 +123,21 @@ impl Upgrade {
         fs::write(&self.cluster.file, json!(config).to_string()).expect("a writable config");
     }
 
-    /// Waits until a leader has raised the cluster to these versions, and commits values with them.
-    fn wait_for_versions(&mut self, feature_level: u32, program_version: u32) {
-        let rise = format!(
-            "{VERSIONS_RISE} feature level {feature_level} and program version {program_version}"
-        );
-        wait_until(&rise, &self.nodes, || {
-            self.nodes.iter().any(|node| node.find(0, |line| line.contains(&rise)).is_some())
+    /// Waits until all nodes use at least these versions, and commits values with them. Returns the
+    /// highest feature level that a node has reported.
+    fn wait_for_versions(&mut self, feature_level: u32, program_version: u32) -> u32 {
+        let operator = Remote::connect(&self.cluster.file).expect("a valid config");
+        let what = format!("feature level {feature_level} and program version {program_version}");
+        let mut highest = 0;
+        wait_until(&what, &self.nodes, || {
+            operator.statuses().values().all(|status| {
+                let Ok(status) = status else { return false };
+                highest = highest.max(status.feature_level);
+                status.feature_level >= feature_level && status.program_version >= program_version
+            })
         });
         self.acknowledged += commit_until(&mut self.nodes[0], || true).0;
+        highest
     }
 
     /// Verifies that each node has printed all acknowledged values since its last start.
@@ -181,38 +153,50 @@ impl Upgrade {
     }
 }
 
-fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients(release: Release) {
-    let mut upgrade = Upgrade::new(release, json!({}));
+fn upgrade_from_level(feature_level: u32) {
+    let mut upgrade = Upgrade::new(feature_level, json!({}));
     upgrade.edit_config(|config| config.remove("max_feature_level"));
     upgrade.replace_all(&program());
-    for level in release.feature_level + 1..=FEATURE_LEVEL {
+    for level in RELEASE_LEVEL..=*HIGHEST_LEVEL {
         upgrade.wait_for_versions(level, 0);
     }
-    // Each node reads a log with the entries of both releases.
+    // Each node reads a log with the entries of both builds.
     upgrade.replace_all(&program());
     upgrade.assert_nothing_is_lost();
 }
 
-fn with_max_feature_level_all_nodes_can_return_to_the_previous_release(release: Release) {
-    let mut upgrade = Upgrade::new(release, json!({}));
+#[test]
+fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients() {
+    upgrade_from_level(RELEASE_LEVEL);
+}
+
+#[test]
+fn a_cluster_that_max_feature_level_has_kept_at_level_2_can_be_upgraded() {
+    upgrade_from_level(2);
+}
+
+#[test]
+fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
+    let mut upgrade = Upgrade::new(RELEASE_LEVEL, json!({}));
     // The rise of the program version shows that the feature level has had the time to rise.
     upgrade.edit_config(|config| config.insert("program_version".into(), json!(1)));
     upgrade.replace_all(&program());
-    upgrade.wait_for_versions(release.feature_level, 1);
-    upgrade.replace_all(&release.program());
+    assert_eq!(upgrade.wait_for_versions(RELEASE_LEVEL, 1), RELEASE_LEVEL);
+    upgrade.replace_all(&old_program());
     upgrade.replace_all(&program());
     upgrade.assert_nothing_is_lost();
 }
 
-/// Covers each mix of the two protocol versions, with a leader of each version.
-fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader(release: Release) {
+/// Covers each mix of the two builds, with a leader of each build.
+#[test]
+fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
     let loss = "iptables -A INPUT -p udp -m statistic --mode random --probability 0.01 -j DROP";
     if has_passed_in_namespace(&format!("ip link set lo up && {loss}")) {
         return;
     }
     let keys = json!({"datagram_bytes": 1200, "snapshot_every": 1_000_000});
-    let mut upgrade = Upgrade::new(release, keys);
-    for program in [program(), release.program()] {
+    let mut upgrade = Upgrade::new(RELEASE_LEVEL, keys);
+    for program in [program(), old_program()] {
         for replaced in 0..NAMES.len() {
             upgrade.replace(replaced, &program, |_| {});
             upgrade.commit_under_each_leader();
@@ -226,8 +210,9 @@ fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader(release: 
     upgrade.assert_nothing_is_lost();
 }
 
-fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other(release: Release) {
-    exchange_snapshots(Upgrade::new(release, json!({"snapshot_every": 10})), release.program());
+#[test]
+fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other() {
+    exchange_snapshots(Upgrade::new(RELEASE_LEVEL, json!({"snapshot_every": 10})), old_program());
 }
 
 /// Returns the example `node` for another processor, or else that of this build.

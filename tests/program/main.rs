@@ -6,8 +6,8 @@
 mod common;
 
 mod addresses;
-#[path = "../released/0.1.0/commands_86f6c7bd.rs"]
-mod commands_86f6c7bd;
+#[path = "../released/0.1.1/commands.rs"]
+mod commands_c8accdd7;
 mod exact_json;
 mod files;
 mod linearizability;

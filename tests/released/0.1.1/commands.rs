@@ -1,5 +1,5 @@
-//! Uses each command, flag, JSON output and exit code of the program `kontiki` of commit 86f6c7bd.
-//! It passes with that program and with every later one, so never change it. Texts for people may
+//! Uses the commands, flags, JSON output and exit codes of the program `kontiki` of release c8accdd7.
+//! It passes with that program and with every later one, so never weaken it. Texts for people may
 //! change, and are not checked.
 //!
 //! The nodes always run this build. With `KONTIKI_RELEASES`, each test also runs the program of that
@@ -9,13 +9,14 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::{env, thread};
+use std::thread;
 
-use kontiki::shared::Shared;
+use kontiki::shared::{Shared, SharedClient};
 use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::common::release::released;
 use crate::common::stored_files::create_files;
 use crate::common::temp_dir::TempDir;
 use crate::common::{address, until};
@@ -43,9 +44,7 @@ struct Site {
 }
 
 fn sites() -> impl Iterator<Item = Site> {
-    let released = env::var_os("KONTIKI_RELEASES").map(PathBuf::from);
-    let programs = released.map(|folder| folder.join("86f6c7bd/kontiki")).into_iter();
-    let programs = programs.chain([env!("CARGO_BIN_EXE_kontiki").into()]);
+    let programs = released("kontiki").into_iter().chain([env!("CARGO_BIN_EXE_kontiki").into()]);
     programs.map(|program| Site { program, folder: TempDir::new() })
 }
 
@@ -145,7 +144,7 @@ fn commands_without_a_cluster() {
         site.finish(site.command("check").env("KONTIKI_CONFIG", "other.json"), 0);
         site.run("keygen new.key", 0);
         site.run("keygen new.key", 1);
-        create_files(&site.path("old"), include_str!("directory_12069e1.txt"));
+        create_files(&site.path("old"), include_str!("../0.1.0/directory_12069e1.txt"));
         site.run("inspect old", 4);
         site.run("migrate old", 0);
         site.run("inspect --all old old", 0);
@@ -197,8 +196,8 @@ fn status_and_members() {
             &status,
             "node role term leader members node_id quorum_ago_seconds fencing_token waiting_for \
              voted_for commit_index commit_stalled_for_seconds applied_index state_age_seconds \
-             last_index election_in_seconds program_version pending_requests has_rejoined \
-             failure_tolerance",
+             last_index election_in_seconds program_version feature_level pending_requests \
+             has_rejoined failure_tolerance",
         );
         assert_has_keys(&status["health"], "message");
         let member = &status["members"][0];
@@ -209,13 +208,7 @@ fn status_and_members() {
 
         site.run("remove b", 0);
         let address = status["members"][1]["address"].as_str().expect("an address");
-        let add = format!("add b {address} --learner");
-        if site.program.as_os_str() == env!("CARGO_BIN_EXE_kontiki") {
-            site.run(&add, 0);
-        } else {
-            // The program of the release can send the request to the removed node, which refuses it.
-            until("the learner", || site.succeeds(&add));
-        }
+        site.run(&format!("add b {address} --learner"), 0);
         site.run("wait ready b", 0);
         site.run("add b", 0);
         site.run("remove nobody --yes", 1);
@@ -284,5 +277,46 @@ fn locks() {
             nodes[0].stop();
         });
         lock("job --timeout 0.2", "true", 125);
+    }
+}
+
+#[test]
+fn queues_owners_and_the_list() {
+    for site in sites() {
+        let nodes = site.init(&["a"]);
+        let shared = SharedClient::new(&nodes[0]).label("member");
+        site.run("push jobs [1]", 0);
+        site.run("push jobs [2] --after 86400", 0);
+        let fail = || {
+            let job = shared.queue::<[u8; 1]>("jobs").attempts(1).take().wait().expect("a job");
+            assert_eq!(*job, [1]);
+            drop(job);
+            until("a job that is set aside", || !site.run("set-aside jobs --json", 0).is_empty());
+            site.json("set-aside jobs --json", 0)
+        };
+        let job = fail();
+        assert_includes(&job, json!({"attempts": 1}));
+        let queue =
+            json!({"kind": "queue", "name": "jobs", "size": 1, "delayed": 1, "set_aside": 1});
+        assert_includes(&site.json("list --json", 0), queue);
+        site.run(&format!("retry jobs {}", job["id"]), 0);
+        fail();
+        site.run("discard jobs --all --yes", 0);
+        site.run(&format!("retry jobs {}", job["id"]), 4);
+
+        site.run("owner leader", 4);
+        let guard = shared.lock("leader").publishing(&[7]).acquire().wait().expect("a free lock");
+        let owner = json!({"token": guard.token(), "label": "member", "value": [7]});
+        assert_includes(&site.json("owner leader --json", 0)["owner"], owner);
+        site.run("lock leader --try -- true", 124);
+        site.run(&format!("break leader --token {} --no-delay --yes", guard.token()), 0);
+        site.run("lock leader --try --lease 60 -- true", 0);
+
+        site.run("put map web/a 1", 0);
+        site.run("put map other 2", 0);
+        assert_includes(
+            &site.json("get map --prefix web/", 0),
+            json!({"key": "web/a", "value": 1}),
+        );
     }
 }
