@@ -1,15 +1,16 @@
-//! Opens the typed states and the shared structures that release 86f6c7bd has stored.
-//! `tests/released/0.1.0/write_data_86f6c7bd.rs` describes the data.
+//! Opens the typed states and the shared structures that the releases 86f6c7bd and c8accdd7 have
+//! stored. `tests/released/0.1.1/write_data.rs` describes the data.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use kontiki::shared::{Shared, SharedClient, Versioned};
-use kontiki::{Client, Config, Entry, Event, Fatal, RaftNode, Replicated, export, inspect};
+use kontiki::{Client, Config, Entry, Event, Fatal, RaftNode, Replicated, export};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL};
 use crate::common::stored_files::create_files;
 use crate::common::temp_dir::TempDir;
 use crate::common::{TIMEOUT, until};
@@ -38,6 +39,93 @@ impl Replicated for Grid {
     }
 }
 
+#[derive(Default, Serialize, Deserialize)]
+struct Words(BTreeMap<String, u64>);
+
+impl Replicated for Words {
+    type Command = String;
+    type Reply = u64;
+
+    fn apply(&mut self, word: String, _: &Entry) -> Result<u64, Fatal> {
+        let count = self.0.entry(word).or_default();
+        *count += 1;
+        Ok(*count)
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Machine {
+    Words,
+    Grid,
+    Shared,
+    SharedWithWords,
+    SharedWithGrid,
+}
+
+/// A stored directory, export or backup.
+struct Sample {
+    /// The path in `tests/released`, without the extension.
+    path: &'static str,
+    machine: Machine,
+}
+
+impl Sample {
+    /// Returns whether it is a copy, whose restore ends all claims.
+    fn is_restored(&self) -> bool {
+        self.path.ends_with("/backup") || self.path.ends_with("/export")
+    }
+
+    /// Returns the parts that were written at feature level 3.
+    fn parts_of_level_3(&self) -> &[&str] {
+        match self.path.split('/').nth(1) {
+            Some("level_3") => &PARTS,
+            Some("level_2_to_3") => &PARTS[1..],
+            _ => &[],
+        }
+    }
+
+    fn has_shared(&self) -> bool {
+        !matches!(self.machine, Machine::Words | Machine::Grid)
+    }
+
+    fn configure(&self, config: Config) -> Config {
+        match self.machine {
+            Machine::Words => config.state_machine(|_| Words::default()),
+            Machine::Grid => config.state_machine(|_| Grid::default()),
+            Machine::Shared => config.state_machine(|_| Shared::default()),
+            Machine::SharedWithWords => config.state_machine(|_| Shared::with(Words::default())),
+            Machine::SharedWithGrid => config.state_machine(|_| Shared::with(Grid::default())),
+        }
+    }
+
+    /// Checks everything that lasts, and changes nothing.
+    fn check(&self, node: &RaftNode) {
+        match self.machine {
+            Machine::Words | Machine::SharedWithWords => check_words(node),
+            Machine::Grid | Machine::SharedWithGrid => check_grid(node),
+            Machine::Shared => {}
+        }
+        if self.has_shared() {
+            let shared = SharedClient::new(node).within(TIMEOUT);
+            for part in PARTS {
+                check_data(&shared, part, self.is_restored());
+                check_claims(&shared, part, self.is_restored());
+            }
+            for part in self.parts_of_level_3() {
+                check_level_3(&shared, part, self.is_restored());
+            }
+        }
+    }
+}
+
+fn check_words(node: &RaftNode) {
+    let words = Client::<Words>::new(node);
+    for part in PARTS {
+        assert_eq!(words.command_once(part, part.into()).wait(), Ok(2), "the id is remembered");
+        assert_eq!(words.query(move |words| words.0[part]).wait(), Ok(2));
+    }
+}
+
 fn check_grid(node: &RaftNode) {
     let grid = Client::<Grid>::new(node);
     for part in PARTS {
@@ -54,43 +142,83 @@ fn recorded(shared: &SharedClient, part: &str, key: &str) -> u64 {
     number.expect("an answer").expect("a recorded number").value
 }
 
-/// Checks everything that lasts, and changes nothing.
-fn check_shared(node: &RaftNode) {
-    let shared = SharedClient::new(node).within(TIMEOUT);
-    for part in PARTS {
-        let name = |name: &str| format!("{part} {name}");
-        let map = shared.map::<Value>(name("map"));
-        let value = json!({"text": "é\"", "list": [1.5, u64::MAX]});
-        let version = recorded(&shared, part, "kept");
-        assert_eq!(map.get("kept").wait(), Ok(Some(Versioned { value, version })));
-        until("the expiry of a key", || map.get("short").wait() == Ok(None));
-        let changes = map.changes_since(recorded(&shared, part, "removed")).wait();
-        let changes = changes.expect("the changes");
+fn check_data(shared: &SharedClient, part: &str, is_restored: bool) {
+    let map = shared.map::<Value>(format!("{part} map"));
+    let value = json!({"text": "é\"", "list": [1.5, u64::MAX]});
+    let version = recorded(shared, part, "kept");
+    assert_eq!(map.get("kept").wait(), Ok(Some(Versioned { value, version })));
+    until("the expiry of a key", || map.get("short").wait() == Ok(None));
+    let changes = map.changes_since(recorded(shared, part, "removed")).wait().expect("the changes");
+    assert_eq!(changes.is_complete, is_restored);
+    if is_restored {
+        assert!(changes.changed.keys().eq(["day", "kept"]), "{changes:?}");
+    } else {
         assert!(changes.changed.keys().eq(["day"]), "{changes:?}");
         assert!(changes.removed.iter().eq(["removed", "short"]), "{changes:?}");
-        assert_eq!(shared.counter(name("counter")).get().wait(), Ok(-7));
-
-        let owner = |lock: &str| shared.lock(name(lock)).owner().wait().expect("an answer");
-        assert_eq!(owner("day").map(|it| it.token), Some(recorded(&shared, part, "day")));
-        assert!(shared.lock(name("day")).try_acquire().wait().expect("an answer").is_none());
-        assert_eq!(owner("released"), None);
-        until("the end of a lease", || owner("short").is_none());
-        until("the end of the lock of a restarted member", || owner("member").is_none());
-        let former = recorded(&shared, part, "handed");
-        until("the turn of a waiter", || owner("handed").is_some_and(|it| it.token > former));
-        assert_eq!(shared.queue::<String>(name("queue")).waiting().wait(), Ok(2));
     }
+    assert_eq!(shared.counter(format!("{part} counter")).get().wait(), Ok(-7));
+}
+
+fn check_claims(shared: &SharedClient, part: &str, is_restored: bool) {
+    let lock = |name: &str| shared.lock(format!("{part} {name}"));
+    let token = |name: &str| lock(name).owner().wait().expect("an answer").map(|it| it.token);
+    assert_eq!(token("released"), None);
+    until("the end of a lease", || token("short").is_none());
+    until("the end of the lock of a restarted member", || token("member").is_none());
+    if is_restored {
+        assert_eq!([token("day"), token("handed")], [None; 2]);
+    } else {
+        assert_eq!(token("day"), Some(recorded(shared, part, "day")));
+        assert!(lock("day").try_acquire().wait().expect("an answer").is_none());
+        let former = recorded(shared, part, "handed");
+        until("the turn of a waiter", || token("handed") > Some(former));
+    }
+    let waiting = shared.queue::<String>(format!("{part} queue")).waiting().wait();
+    assert_eq!(waiting, Ok(waiting_jobs(is_restored).len()));
+}
+
+fn waiting_jobs(is_restored: bool) -> &'static [&'static str] {
+    if is_restored { &["leased", "member", "waiting"] } else { &["member", "waiting"] }
+}
+
+fn check_level_3(shared: &SharedClient, part: &str, is_restored: bool) {
+    let name = |name: &str| format!("{part} {name}");
+    let listed = |wanted: &str| {
+        let structures = shared.list().wait().expect("a list");
+        structures.into_iter().find(|it| it.name == name(wanted)).expect(wanted)
+    };
+    let held = |key| shared.map::<String>(name("held")).get(key).wait().expect("an answer");
+    until("the end of the key of a restarted member", || held("member").is_none());
+    assert_eq!(held("day").map(|it| it.value), (!is_restored).then(|| "day".into()));
+
+    until("the end of a delay", || listed("delayed").delayed == 1);
+    assert_eq!(listed("delayed").size, 2);
+    let set_aside = shared.queue::<String>(name("set aside")).set_aside().wait().expect("jobs");
+    assert!(set_aside.iter().map(|it| (it.attempts, it.value())).eq([(1, Ok("bad".to_string()))]));
+    assert!(listed("broken").lock_delay.is_some_and(|it| it.length_ms >= 86_400_000));
+
+    assert_eq!(shared.counter(name("set")).get().wait(), Ok(42));
+    assert_eq!(shared.queue::<u8>(name("together")).waiting().wait(), Ok(1));
+    let token = shared.map::<u64>(name("together")).get("key").wait().expect("an answer");
+    let published = (token.expect("a key").value, Some("remote".to_string()), Ok(Some([7])));
+    let owner = shared.lock(name("published")).owner().wait().expect("an answer");
+    let owner = owner.map(|it| (it.token, it.label.clone(), it.value::<[u8; 1]>()));
+    assert_eq!(owner, (!is_restored).then_some(published));
 }
 
 /// Takes the jobs and a lock, and writes a key.
-fn use_shared(node: &RaftNode) {
+fn use_shared(node: &RaftNode, sample: &Sample) {
     let shared = SharedClient::new(node).within(TIMEOUT);
+    let finish = |queue: String, expected: &str| {
+        let job = shared.queue::<String>(queue).take().wait().expect("a job");
+        assert_eq!(*job, expected);
+        let attempt = job.attempt();
+        job.done().wait().expect("done");
+        attempt
+    };
     for part in PARTS {
-        let queue = shared.queue::<String>(format!("{part} queue"));
-        for expected in ["member", "waiting"] {
-            let job = queue.take().wait().expect("a job");
-            assert_eq!(*job, expected);
-            job.done().wait().expect("done");
+        for expected in waiting_jobs(sample.is_restored()) {
+            finish(format!("{part} queue"), expected);
         }
         let guard = shared.lock(format!("{part} member")).acquire().wait().expect("a free lock");
         assert!(guard.token() > recorded(&shared, "log", "handed"));
@@ -98,82 +226,87 @@ fn use_shared(node: &RaftNode) {
         let written = shared.map(format!("{part} map")).compare_and_set("kept", Some(version), &1);
         assert!(written.wait().expect("an answer") > Some(version));
     }
+    for part in sample.parts_of_level_3() {
+        assert_eq!(finish(format!("{part} delayed"), "short"), 1);
+        assert_eq!(finish(format!("{part} failed once"), "bad"), 2);
+        let queue = shared.queue::<String>(format!("{part} set aside"));
+        assert_eq!(queue.retry(queue.set_aside().wait().expect("jobs")[0].id).wait(), Ok(true));
+        finish(format!("{part} set aside"), "bad");
+    }
 }
 
-fn has_level_3(directory: &Path) -> bool {
-    let mut text = Vec::new();
-    // A running node can remove a file meanwhile.
-    inspect(directory, &mut text).is_ok()
-        && String::from_utf8_lossy(&text).contains("at feature level 3")
-}
-
-/// Starts a node with the stored files, and runs the checks three times: at level 2, after the rise
-/// to level 3, and after a restart with a new snapshot. Returns the running node.
-fn open(
-    sample: &str,
-    machine: fn(Config) -> Config,
-    checks: &[fn(&RaftNode)],
-) -> (RaftNode, TempDir) {
+/// Starts a node with the stored files, and checks it at the level of the latest release, at the
+/// highest level, and after a restart with a new snapshot.
+fn open(sample: &Sample) {
     let folder = TempDir::new();
-    let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/0.1.0/data_86f6c7bd");
-    let text = fs::read_to_string(samples.join(sample).with_extension("txt")).expect("a sample");
+    let file =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{}.txt", sample.path));
+    let text = fs::read_to_string(file).expect("a sample");
     let directory = folder.path().join("node0");
-    if let "export" | "backup" = sample {
-        create_files(&folder.path().join(sample), &text);
-        export(folder.path().join(sample), &directory).expect("a restored directory");
+    if sample.is_restored() {
+        create_files(&folder.path().join("copy"), &text);
+        export(folder.path().join("copy"), &directory).expect("a restored directory");
     } else {
         create_files(&directory, &text);
     }
+    // The short election timeout lets the level rise within a second.
+    let keys = json!({
+        "heartbeat_ms": 5, "election_timeout_ms": [20, 30], "tick_ms": 20,
+        "request_timeout_ms": 40_000, "failure_timeout_ms": 30_000,
+    });
     let config = Config::local(["node0"]).and_then(|config| config.data_dir(folder.path()));
-    let keys = json!({"tick_ms": 20, "request_timeout_ms": 40_000, "failure_timeout_ms": 30_000});
-    let config = machine(config.and_then(|config| config.with(keys)).expect("a valid config"));
-    let start = |keys: Value| {
+    let config = sample.configure(config.and_then(|it| it.with(keys)).expect("a valid config"));
+    let start = |keys: Value, level: u32| {
         let node = RaftNode::new(config.clone().with(keys).expect("valid keys"), "node0");
         let node = node.expect("the files open");
         node.start().expect("the node starts");
-        checks.iter().for_each(|check| check(&node));
+        until("the feature level", || node.check_committed_entry().feature_level == level);
+        sample.check(&node);
         node
     };
-    drop(start(json!({"max_feature_level": 2})));
-    // The short timeouts let the level rise within a second.
-    let node = start(json!({"heartbeat_ms": 5, "election_timeout_ms": [20, 30]}));
-    until("feature level 3", || has_level_3(&directory));
-    checks.iter().for_each(|check| check(&node));
-    drop(node);
+    drop(start(json!({"max_feature_level": RELEASE_LEVEL}), RELEASE_LEVEL));
+    drop(start(json!({}), *HIGHEST_LEVEL));
     let events = config.events();
-    let node = start(json!({"snapshot_every": 10}));
+    let node = start(json!({"snapshot_every": 5}), *HIGHEST_LEVEL);
     until("a snapshot", || events.try_iter().any(|event| matches!(event, Event::Snapshot { .. })));
     drop(node);
-    (start(json!({})), folder)
+    let node = start(json!({}), *HIGHEST_LEVEL);
+    if sample.has_shared() {
+        use_shared(&node, sample);
+    }
 }
 
-#[test]
-fn a_state_in_message_pack_opens_with_its_tags_and_request_ids() {
-    open("grid", |config| config.state_machine(|_| Grid::default()), &[check_grid]);
+/// Defines a test that opens each sample.
+macro_rules! samples {
+    ($($test:ident: $path:literal, $machine:ident;)+) => {
+        $(#[test] fn $test() { open(&Sample { path: $path, machine: Machine::$machine }) })+
+    };
 }
 
-#[test]
-fn the_shared_structures_open_with_their_versions_locks_and_jobs() {
-    let machine = |config: Config| config.state_machine(|_| Shared::default());
-    use_shared(&open("shared", machine, &[check_shared]).0);
-}
+samples! {
+    a_state_of_86f6c7bd_in_message_pack_opens: "0.1.0/data_86f6c7bd/grid", Grid;
+    the_structures_of_86f6c7bd_open: "0.1.0/data_86f6c7bd/shared", Shared;
+    a_combined_state_of_86f6c7bd_opens: "0.1.0/data_86f6c7bd/combined", SharedWithGrid;
+    an_export_of_86f6c7bd_can_be_restored: "0.1.0/data_86f6c7bd/export", SharedWithGrid;
+    a_backup_of_86f6c7bd_can_be_restored: "0.1.0/data_86f6c7bd/backup", SharedWithGrid;
 
-fn check_combined(sample: &str) {
-    let machine = |config: Config| config.state_machine(|_| Shared::with(Grid::default()));
-    use_shared(&open(sample, machine, &[check_grid, check_shared]).0);
-}
+    a_state_of_level_1_in_json_opens: "0.1.1/level_1/words", Words;
+    the_structures_of_level_1_open: "0.1.1/level_1/shared", Shared;
+    a_combined_state_of_level_1_opens: "0.1.1/level_1/combined", SharedWithWords;
+    a_backup_of_level_1_can_be_restored: "0.1.1/level_1/backup", SharedWithWords;
 
-#[test]
-fn the_shared_structures_open_next_to_another_state() {
-    check_combined("combined");
-}
+    a_state_of_level_2_in_json_opens: "0.1.1/level_2/words", Words;
+    a_state_of_level_2_in_message_pack_opens: "0.1.1/level_2/grid", Grid;
+    the_structures_of_level_2_open: "0.1.1/level_2/shared", Shared;
+    a_combined_state_of_level_2_opens: "0.1.1/level_2/combined", SharedWithWords;
+    a_backup_of_level_2_can_be_restored: "0.1.1/level_2/backup", SharedWithWords;
 
-#[test]
-fn an_export_can_be_restored() {
-    check_combined("export");
-}
+    a_state_of_level_3_in_json_opens: "0.1.1/level_3/words", Words;
+    a_state_of_level_3_in_message_pack_opens: "0.1.1/level_3/grid", Grid;
+    the_structures_of_level_3_open: "0.1.1/level_3/shared", Shared;
+    a_combined_state_of_level_3_opens: "0.1.1/level_3/combined", SharedWithWords;
+    a_backup_of_level_3_can_be_restored: "0.1.1/level_3/backup", SharedWithWords;
 
-#[test]
-fn a_backup_can_be_restored() {
-    check_combined("backup");
+    a_state_whose_level_has_risen_opens: "0.1.1/level_2_to_3/combined", SharedWithWords;
+    a_backup_whose_level_has_risen_can_be_restored: "0.1.1/level_2_to_3/backup", SharedWithWords;
 }
