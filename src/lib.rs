@@ -200,8 +200,6 @@ mod types;
 pub use api::client::{Pending, Reply, Request, block_on};
 pub use api::combined::{Combined, Extension};
 pub use api::config::Config;
-#[allow(deprecated)]
-pub use api::deprecated::{Committed, Member, Verdict};
 pub use api::entry::Entry;
 pub use api::error::{BoxError, CloseError, Error, RequestError};
 pub use api::event::Event;
@@ -282,11 +280,6 @@ pub mod bindings {
 pub mod guide {
     // Each chapter defines its links for a git host. The first definition of a link counts, so
     // `rustdoc_links.txt` replaces them here.
-
-    #[allow(deprecated)]
-    pub use crate::api::deprecated::chapters::{
-        no_start, one_program, processes, secrets, sizing, timeouts, upgrading,
-    };
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/getting_started.md")]

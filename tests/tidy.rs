@@ -238,11 +238,7 @@ fn library_imports() -> imports::Imports {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
     let is_library = |path: &Path| !is_test(path) && !path.starts_with(&program);
     let files = sources("src").into_iter().filter(|(path, _)| is_library(path));
-    let mut found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
-    // `sim` exports its former names, which are defined with the current ones.
-    found
-        .values_mut()
-        .for_each(|used| used.retain(|it| it.last().is_some_and(|it| it != "deprecated")));
+    let found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
     assert!(found.len() > 100, "found only these modules: {found:?}");
     found
 }

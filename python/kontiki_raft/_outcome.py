@@ -13,7 +13,7 @@ from typing import Any
 from ._native import encode
 from .errors import CommandError
 
-# The attribute with the text of an exception. Clients of release 0.1.0 accept no fifth element.
+# The attribute with the text of an exception.
 _TEXT = "__kontiki_text__"
 
 # The parser inside `json.loads`, which takes a third of its time for a short text. It reads a text

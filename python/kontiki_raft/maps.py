@@ -168,10 +168,7 @@ class Prefix(Mapping[str, V]):
         return iter(self.copy())
 
     def __len__(self) -> int:
-        try:
-            return self.count().wait()
-        except Refused:  # a node of release 0.1.0 cannot count
-            return len(self.copy())
+        return self.count().wait()
 
 
 class Map(Prefix[V], MutableMapping[str, V]):

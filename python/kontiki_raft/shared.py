@@ -8,28 +8,12 @@ from typing import Any, Literal, NamedTuple
 from . import _native
 from ._native import encode_stored
 from .counters import Counter
-from .locks import Guard, Lock, Owner, owner_of
-from .maps import Changes, Map, Versioned
+from .locks import Lock, Owner, owner_of
+from .maps import Map
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
-from .queues import Job, Queue
+from .queues import Queue
 from .transaction import Transaction
-
-# Programs of release 0.1.0 import the structures from this module.
-__all__ = [
-    "Changes",
-    "Counter",
-    "Guard",
-    "Job",
-    "Lock",
-    "LockDelay",
-    "Map",
-    "Owner",
-    "Queue",
-    "SharedClient",
-    "Structure",
-    "Versioned",
-]
 
 
 class LockDelay(NamedTuple):

@@ -43,8 +43,8 @@ class Status:
 
     @property
     def feature_level(self) -> int:
-        """The level of the cluster. A node of release 0.1.0 reports none, which gives 0."""
-        return int(self.details.get("feature_level", 0))
+        """The level of the cluster, or 0 if the node knows none."""
+        return int(self.details["feature_level"])
 
 
 def status_of(fields: dict[str, Any]) -> Status:

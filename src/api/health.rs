@@ -303,7 +303,6 @@ mod tests {
         assert!(!status.health().is_alive());
     }
 
-    #[allow(deprecated)]
     fn voter(node_id: u64) -> MemberStatus {
         MemberStatus {
             tags: Default::default(),
@@ -316,10 +315,6 @@ mod tests {
             suspected: false,
             lag_entries: None,
             round_trip: None,
-            voter: false,
-            joining: false,
-            incarnation: None,
-            verdict: None,
         }
     }
 

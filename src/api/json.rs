@@ -104,7 +104,6 @@ impl Status {
     }
 
     /// Reads the result of `to_remote_json`. Returns `None` if it is invalid.
-    #[allow(deprecated)]
     pub(crate) fn from_remote_json(json: &Value) -> Option<Status> {
         let public = &json["public"];
         let members = public["members"].as_array()?.iter().map(member_from_json);
@@ -143,11 +142,8 @@ impl Status {
             cluster_name: text(&json["cluster_name"]),
             failure: text(&json["failure"]),
             recorder: None,
-            incarnation: 0,
-            up_since: None,
-            campaigns_in: None,
         };
-        Some(status.with_deprecated_fields())
+        Some(status)
     }
 }
 
@@ -171,7 +167,6 @@ impl Serialize for MemberStatus {
     }
 }
 
-#[allow(deprecated)]
 fn member_from_json(json: &Value) -> Option<MemberStatus> {
     let liveness = json["liveness"]["up"].as_bool().zip(json["liveness"]["index"].as_u64());
     Some(MemberStatus {
@@ -185,10 +180,6 @@ fn member_from_json(json: &Value) -> Option<MemberStatus> {
         suspected: json["suspected"].as_bool()?,
         lag_entries: json["lag_entries"].as_u64(),
         round_trip: duration(&json["round_trip_seconds"]),
-        voter: false,
-        joining: false,
-        incarnation: None,
-        verdict: None,
     })
 }
 

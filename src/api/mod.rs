@@ -12,13 +12,11 @@
 //! - `callback_guard` detects a callback that waits for its own node.
 //! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
 //!   files, so they must not import from `crate`.
-//! - `deprecated` contains the former names of public items.
 
 pub mod callback_guard;
 pub mod client;
 pub mod combined;
 pub mod config;
-pub mod deprecated;
 pub mod entry;
 pub mod error;
 pub mod event;

@@ -220,13 +220,6 @@ pub trait StateMachine: Any + Send {
     /// assert!(jobs.0.is_empty());
     /// ```
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
-        #[allow(deprecated)]
-        self.verdict(member, liveness);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `on_liveness_change`")]
-    fn verdict(&mut self, member: &str, liveness: Liveness) {
         let _ = (member, liveness);
     }
 

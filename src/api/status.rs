@@ -141,15 +141,6 @@ pub struct Status {
     pub(crate) failure: Option<String>,
     /// `None` in the status of a remote node.
     pub(crate) recorder: Option<Arc<Recorder>>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `node_id`")]
-    pub incarnation: u64,
-    #[doc(hidden)]
-    #[deprecated(note = "use `fencing_token`")]
-    pub up_since: Option<u64>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `election_in`")]
-    pub campaigns_in: Option<Duration>,
 }
 
 impl Status {
@@ -225,18 +216,6 @@ pub struct MemberStatus {
     /// Smoothed round-trip time between the leader and the member, including its disk. `None` if
     /// this node is not the leader, or has not measured it yet.
     pub round_trip: Option<Duration>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `is_voter()`")]
-    pub voter: bool,
-    #[doc(hidden)]
-    #[deprecated(note = "use `role == MemberRole::PromotingLearner`")]
-    pub joining: bool,
-    #[doc(hidden)]
-    #[deprecated(note = "use `node_id`")]
-    pub incarnation: Option<u64>,
-    #[doc(hidden)]
-    #[deprecated(note = "use `liveness`")]
-    pub verdict: Option<Liveness>,
 }
 
 impl MemberStatus {

@@ -37,7 +37,6 @@ impl Config {
 #[cfg(test)]
 impl Status {
     /// Returns the status of a node that waits for other nodes before it bootstraps.
-    #[allow(deprecated)]
     pub(crate) fn uninitialized(node: &str, waiting_for: &[&str]) -> Status {
         Status {
             node: node.into(),
@@ -72,9 +71,6 @@ impl Status {
             pending_requests: 0,
             failure: None,
             recorder: Some(Arc::default()),
-            incarnation: 0,
-            up_since: None,
-            campaigns_in: None,
         }
     }
 }

@@ -184,7 +184,6 @@ impl<'a> EngineStatus<'a> {
 
     /// Returns the committed members, without the fields that depend on recent contacts. A removed
     /// node leaves itself out, because its log may end before the entry that removed it.
-    #[allow(deprecated)]
     pub(crate) fn members(self) -> impl Iterator<Item = MemberStatus> {
         let removed = (self.role() == Role::Removed).then_some(self.node_id());
         let agreed = self.cluster.members_agreed().into_iter();
@@ -206,10 +205,6 @@ impl<'a> EngineStatus<'a> {
                 suspected: false,
                 lag_entries: None,
                 round_trip: None,
-                voter: false,
-                joining: false,
-                incarnation: None,
-                verdict: None,
             })
     }
 

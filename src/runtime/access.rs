@@ -92,7 +92,6 @@ impl NodeAccess<'_> {
     }
 
     /// Converts the published status.
-    #[allow(deprecated)]
     fn status_from(&self, run_state: RunState, published: &PublishedStatus) -> Status {
         // Read the clock last. If the process is suspended before this line, all ages include the
         // pause.
@@ -145,11 +144,7 @@ impl NodeAccess<'_> {
             pending_requests: self.mailbox.limiter.requests(),
             failure: (run_state == RunState::Failed).then(|| self.mailbox.failure_reason()),
             recorder: Some(Arc::clone(&self.mailbox.recorder)),
-            incarnation: 0,
-            up_since: None,
-            campaigns_in: None,
         }
-        .with_deprecated_fields()
     }
 }
 

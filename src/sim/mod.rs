@@ -130,7 +130,6 @@ pub(crate) mod checker;
 pub(crate) mod clients;
 mod clock;
 pub(crate) mod conditions;
-mod deprecated;
 pub(crate) mod detector_checks;
 pub(crate) mod disk;
 pub(crate) mod engine_cluster;
@@ -175,10 +174,6 @@ pub use self::faults::Faults;
 pub use self::report::{Report, Violation};
 pub use self::rng::SimRng;
 pub use self::wan::{WanReport, WanRun};
-#[allow(deprecated)]
-pub use crate::sim::deprecated::{
-    Chance, Crossed, NODES_LIMIT, VOTERS_LIMIT, Vigil, Watched, WideArea, linear,
-};
 
 use self::nemesis::Nemesis;
 use self::rng::micros;

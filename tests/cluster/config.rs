@@ -406,24 +406,6 @@ fn invalid_settings_for_workers_are_rejected() {
 }
 
 #[test]
-fn founding_is_the_former_name_of_bootstrap() {
-    let has_bootstrap = |config: &Config, value: &str| {
-        assert!(format!("{config:?}").contains(&format!("bootstrap: {value:?}")), "{config:?}");
-    };
-    let config = Config::try_from(file(json!({"founding": "majority"}))).unwrap();
-    has_bootstrap(&config, "majority");
-    // Each of the two names replaces the other.
-    let config = config.with(json!({"bootstrap": "all"})).unwrap();
-    has_bootstrap(&config, "all");
-    has_bootstrap(&config.with(json!({"founding": "majority"})).unwrap(), "majority");
-
-    assert_rejected(file(json!({"founding": "most"})), "founding", &["\"majority\""]);
-    let both = file(json!({"founding": "all", "bootstrap": "majority"}));
-    assert_rejected(both, "founding", &["cannot be combined with bootstrap"]);
-    assert_rejected(json!({"a": node(1), "founding": "all"}), "founding", &["among the nodes"]);
-}
-
-#[test]
 fn invalid_data_dirs_are_rejected() {
     let at = "data_dir";
     let remedy = ["\"data\"", "remove the key", "in memory only"];

@@ -54,9 +54,6 @@ const KEYS: [&str; 27] = [
     "remove_after_ms",
 ];
 
-/// The deprecated name of the key `bootstrap`. Error messages do not offer it.
-const FORMER_BOOTSTRAP_KEY: &str = "founding";
-
 const HEARTBEAT_MS: RangeInclusive<u64> = 1..=60_000;
 const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
 const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
@@ -81,7 +78,7 @@ pub(super) fn validate(
     keys: &RawConfig,
     default_nodes: Option<&[NodeSettings]>,
 ) -> Result<ValidatedConfig, Error> {
-    for key in keys.keys().filter(|key| *key != FORMER_BOOTSTRAP_KEY) {
+    for key in keys.keys() {
         check_key(key, "", &KEYS)?;
     }
     let nodes = match keys.get("nodes") {
@@ -173,8 +170,6 @@ pub(super) fn alternative_key(key: &str) -> Option<&'static str> {
     match key {
         "secret" => Some("secret_file"),
         "secret_file" => Some("secret"),
-        "bootstrap" => Some(FORMER_BOOTSTRAP_KEY),
-        FORMER_BOOTSTRAP_KEY => Some("bootstrap"),
         _ => None,
     }
 }
@@ -211,7 +206,7 @@ fn is_misnamed_nodes_key(key: &str, value: &Value) -> bool {
 /// Validates a map of names to nodes.
 pub(super) fn check_flat(keys: &RawConfig) -> Result<(), Error> {
     for (key, value) in keys {
-        if (KEYS.contains(&key.as_str()) || key == FORMER_BOOTSTRAP_KEY) && !value.is_object() {
+        if KEYS.contains(&key.as_str()) && !value.is_object() {
             return Err(Error::config(
                 key,
                 format!("{} is listed among the nodes", show(value)),
@@ -243,13 +238,7 @@ fn remote_clients(keys: &RawConfig) -> Result<Option<RemoteAccess>, Error> {
 }
 
 fn bootstrap(keys: &RawConfig) -> Result<&'static str, Error> {
-    let has_former_key = keys.contains_key(FORMER_BOOTSTRAP_KEY);
-    if has_former_key && keys.contains_key("bootstrap") {
-        let remedy = "remove this key, which is the former name of bootstrap";
-        let problem = "cannot be combined with bootstrap";
-        return Err(Error::config(FORMER_BOOTSTRAP_KEY, problem, remedy));
-    }
-    let key = if has_former_key { FORMER_BOOTSTRAP_KEY } else { "bootstrap" };
+    let key = "bootstrap";
     one_of(keys.get(key), key, ["all", "majority", "never"])
 }
 
