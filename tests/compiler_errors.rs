@@ -4,7 +4,6 @@
 #[allow(dead_code)] // this test starts no program that Cargo has built
 mod cargo;
 
-use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,26 +33,6 @@ fn main() {
 }
 ";
 
-/// Returns the arguments with which the compiler finds the libraries of this test.
-fn library_arguments() -> Vec<String> {
-    let mut arguments = Vec::new();
-    for artifact in cargo::build(&["--test", "compiler_errors"]) {
-        let name = artifact["target"]["name"].as_str().expect("a name");
-        let is_imported =
-            ["kontiki", "serde"].contains(&name) && artifact["target"]["kind"][0] == "lib";
-        for file in artifact["filenames"].as_array().expect("a list") {
-            let file = file.as_str().expect("a path");
-            let folder = Path::new(file).parent().expect("a folder");
-            arguments.push(format!("-Ldependency={}", folder.display()));
-            arguments.extend(is_imported.then(|| format!("--extern={name}={file}")));
-        }
-    }
-    // A library has several files in one folder, and Windows limits the length of a command.
-    arguments.sort();
-    arguments.dedup();
-    arguments
-}
-
 /// Compiles a program and returns the messages of the compiler.
 fn compile(source: &str) -> String {
     static LIBRARY_ARGUMENTS: OnceLock<Vec<String>> = OnceLock::new();
@@ -66,7 +45,8 @@ fn compile(source: &str) -> String {
     let rustc = env::var("RUSTC").unwrap_or_else(|_| "rustc".to_string());
     let mut command = Command::new(rustc);
     command.args(["--edition=2024", "--emit=metadata", "--out-dir"]).arg(&directory);
-    command.args(LIBRARY_ARGUMENTS.get_or_init(library_arguments));
+    let find_libraries = || cargo::library_arguments("compiler_errors", &["kontiki", "serde"]);
+    command.args(LIBRARY_ARGUMENTS.get_or_init(find_libraries));
     let output = command.arg(&file).output().expect("rustc runs");
     let _ = fs::remove_dir_all(&directory);
     String::from_utf8_lossy(&output.stderr).into_owned()

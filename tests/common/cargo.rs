@@ -44,3 +44,22 @@ pub fn executable(artifacts: &[Value], name: &str) -> PathBuf {
     let path = named.find_map(|artifact| artifact["executable"].as_str());
     path.unwrap_or_else(|| panic!("Cargo has not built the program `{name}`")).into()
 }
+
+/// Returns the arguments with which the compiler finds these libraries of a test.
+pub fn library_arguments(test: &str, libraries: &[&str]) -> Vec<String> {
+    let mut arguments = Vec::new();
+    for artifact in build(&["--test", test]) {
+        let name = artifact["target"]["name"].as_str().expect("a name");
+        let is_imported = libraries.contains(&name) && artifact["target"]["kind"][0] == "lib";
+        for file in artifact["filenames"].as_array().expect("a list") {
+            let file = file.as_str().expect("a path");
+            let folder = Path::new(file).parent().expect("a folder");
+            arguments.push(format!("-Ldependency={}", folder.display()));
+            arguments.extend(is_imported.then(|| format!("--extern={name}={file}")));
+        }
+    }
+    // A library has several files in one folder, and Windows limits the length of a command.
+    arguments.sort();
+    arguments.dedup();
+    arguments
+}
