@@ -171,7 +171,7 @@ impl Health {
     }
 
     pub(crate) fn of(status: &Status) -> Health {
-        if let Some(reason) = &status.failure {
+        if let Some(reason) = &status.details.failure {
             return Health::Failed { reason: reason.clone() };
         }
         match status.role {
@@ -179,14 +179,17 @@ impl Health {
             Role::Removed => return Health::Removed,
             Role::Uninitialized => {
                 let waiting_for = status.waiting_for.clone();
-                return Health::Starting { waiting_for, needs_operator: status.needs_operator };
+                return Health::Starting {
+                    waiting_for,
+                    needs_operator: status.details.needs_operator,
+                };
             }
             _ => {}
         }
-        if !status.split_from.is_empty() {
-            return Health::Split { others: status.split_from.clone() };
+        if !status.details.split_from.is_empty() {
+            return Health::Split { others: status.details.split_from.clone() };
         }
-        let max_age = MAX_AGE.max(status.heartbeat * MAX_AGE_IN_HEARTBEATS);
+        let max_age = MAX_AGE.max(status.details.heartbeat * MAX_AGE_IN_HEARTBEATS);
         let is_recent = |age: Option<Duration>| age.is_some_and(|age| age < max_age);
         let is_stalled_for = |limit| status.commit_stalled_for.is_some_and(|time| time >= limit);
         // The only voter needs no other node for a majority. It steps down if its disk is stalled.
@@ -206,23 +209,23 @@ impl Health {
         if is_stalled_for(STUCK_AFTER) {
             return Health::Stuck;
         }
-        if let Some(index) = status.diverged_at {
+        if let Some(index) = status.details.diverged_at {
             return Health::Diverged { index };
         }
-        if let Some(until) = status.skipped_until {
+        if let Some(until) = status.details.skipped_until {
             return Health::SkippedCommands { until };
         }
         let is_joining = status.members.iter().any(|member| {
             member.node_id == Some(status.node_id) && member.role == MemberRole::PromotingLearner
         });
         if is_joining || !is_recent(status.state_age) {
-            return Health::CatchingUp { entries: status.unapplied_commits };
+            return Health::CatchingUp { entries: status.details.unapplied_commits };
         }
-        let is_busy = status.machine_busy_for.is_some_and(|time| time >= STUCK_AFTER);
+        let is_busy = status.details.machine_busy_for.is_some_and(|time| time >= STUCK_AFTER);
         if is_busy && status.pending_requests > 0 {
             return Health::Busy;
         }
-        match &status.snapshot_failure {
+        match &status.details.snapshot_failure {
             Some(reason) => Health::SnapshotFailed { reason: reason.clone() },
             None => Health::Ready,
         }
@@ -286,11 +289,11 @@ mod tests {
         assert_eq!(status.health(), Health::NoQuorum { unreachable: Vec::new() });
         status.members.clear();
         status.quorum_ago = Some(Duration::from_millis(300));
-        status.unapplied_commits = 30;
+        status.details.unapplied_commits = 30;
         assert_eq!(status.health(), Health::CatchingUp { entries: 30 });
         status.state_age = status.quorum_ago;
         assert!(status.health().is_ready());
-        status.machine_busy_for = Some(Duration::from_secs(6));
+        status.details.machine_busy_for = Some(Duration::from_secs(6));
         assert!(status.health().is_ready(), "no request is waiting");
         status.pending_requests = 1;
         assert_eq!(status.health(), Health::Busy);
@@ -298,7 +301,7 @@ mod tests {
         assert_eq!(status.health(), Health::Stuck);
         status.role = Role::Removed;
         assert!(!status.health().is_ready() && status.health().is_alive());
-        status.failure = Some("the disk failed".to_string());
+        status.details.failure = Some("the disk failed".to_string());
         assert_eq!(status.health().to_string(), "failed: the disk failed");
         assert!(!status.health().is_alive());
     }

@@ -73,7 +73,7 @@ impl Status {
     pub fn metrics(&self) -> Vec<Metric> {
         let mut metrics = status_metrics(self);
         metrics.extend(peer_metrics(self));
-        if let Some(recorder) = &self.recorder {
+        if let Some(recorder) = &self.details.recorder {
             metrics.extend(recorded_metrics(recorder));
             metrics.extend(disk_metrics(recorder));
         }
@@ -136,12 +136,12 @@ fn status_metrics(status: &Status) -> Vec<Metric> {
         gauge(
             "kontiki_diverged",
             "1 if the state of the node differs from that of the majority.",
-            flag(status.diverged_at.is_some()),
+            flag(status.details.diverged_at.is_some()),
         ),
         gauge(
             "kontiki_different_states",
             "Members with a different state in the last comparison.",
-            status.different_states as f64,
+            status.details.different_states as f64,
         ),
     ];
     if let Some(voters) = status.failure_tolerance() {
@@ -318,7 +318,7 @@ pub fn prometheus(nodes: &[Status]) -> String {
 /// same name.
 fn node_labels(status: &Status) -> String {
     let node = format!("node=\"{}\"", escape(&status.node));
-    match &status.cluster_name {
+    match &status.details.cluster_name {
         Some(cluster) => format!("cluster=\"{}\",{node}", escape(cluster)),
         None => node,
     }
@@ -373,7 +373,11 @@ mod tests {
     #[test]
     fn nodes_with_the_same_name_differ_in_their_cluster() {
         let status = Status::uninitialized("node0", &[]);
-        let named = |name: &str| Status { cluster_name: Some(name.into()), ..status.clone() };
+        let named = |name: &str| {
+            let mut status = status.clone();
+            status.details.cluster_name = Some(name.into());
+            status
+        };
         let text = prometheus(&[named("a"), named("b")]);
         assert!(text.contains("kontiki_up{cluster=\"a\",node=\"node0\"} 1\n"), "{text}");
         assert!(text.contains("kontiki_up{cluster=\"b\",node=\"node0\"} 1\n"), "{text}");

@@ -7,7 +7,7 @@
 //! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
 //!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
-//!   `json` writes statuses and errors as JSON.
+//!   `json` and `json_fields` write statuses and errors as JSON.
 //! - `program_log` passes messages to the logger of the program.
 //! - `callback_guard` detects a callback that waits for its own node.
 //! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
@@ -22,6 +22,7 @@ pub mod error;
 pub mod event;
 pub mod health;
 mod json;
+mod json_fields;
 pub mod metrics;
 pub mod program_log;
 pub mod recorder;

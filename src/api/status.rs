@@ -5,7 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::api::entry::Entry;
+use crate::api::json_fields::{address, heartbeat, optional_node_id, seconds};
 use crate::api::recorder::Recorder;
 use crate::types::membership::address::NodeAddress;
 
@@ -117,11 +120,18 @@ pub struct Status {
     pub feature_level: u32,
     /// Number of requests of this node that have not been answered yet.
     pub pending_requests: usize,
-    /// Whether the nodes in `waiting_for` have a cluster, to which an operator must add this node.
+    pub(crate) details: StatusDetails,
+}
+
+/// The part of a status that users see only through its health and its metrics.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StatusDetails {
+    /// Whether the nodes in `Status::waiting_for` have a cluster, to which an operator must add this node.
     pub(crate) needs_operator: bool,
     /// Number of entries that are known to be committed, but not applied yet.
     pub(crate) unapplied_commits: u64,
     /// Time since the state machine last returned a result. `None` if it has no work.
+    #[serde(rename = "machine_busy_for_seconds", with = "seconds")]
     pub(crate) machine_busy_for: Option<Duration>,
     /// The number of the last skipped command, unless the config accepts it.
     pub(crate) skipped_until: Option<u64>,
@@ -134,16 +144,45 @@ pub struct Status {
     /// Names of the nodes that should belong to this cluster, but belong to another one.
     pub(crate) split_from: Vec<String>,
     /// Heartbeat interval of the leader, or of this node if that is longer.
+    #[serde(rename = "heartbeat_seconds", with = "heartbeat")]
     pub(crate) heartbeat: Duration,
     /// Name of the cluster in the config, if there is one.
     pub(crate) cluster_name: Option<String>,
     /// Why the node has failed, if it has.
     pub(crate) failure: Option<String>,
     /// `None` in the status of a remote node.
+    #[serde(skip)]
     pub(crate) recorder: Option<Arc<Recorder>>,
 }
 
 impl Status {
+    /// Returns the status of a node that has never run. Its name is empty.
+    pub(crate) fn empty() -> Status {
+        Status {
+            node: String::new(),
+            role: Role::Stopped,
+            term: 0,
+            leader: None,
+            entry: None,
+            members: Vec::new(),
+            node_id: 0,
+            quorum_ago: None,
+            fencing_token: None,
+            waiting_for: Vec::new(),
+            voted_for: None,
+            commit_index: 0,
+            commit_stalled_for: None,
+            applied_index: 0,
+            state_age: None,
+            last_index: 0,
+            election_in: None,
+            program_version: 0,
+            feature_level: 0,
+            pending_requests: 0,
+            details: StatusDetails::default(),
+        }
+    }
+
     /// Returns whether this node is a voter, according to the committed configuration.
     ///
     /// A node that has lost its log cannot vote until this function returns `true`. A node without
@@ -167,7 +206,7 @@ impl fmt::Display for Status {
             Some(entry) => write!(f, ", entry {}: {}", entry.index, entry.content())?,
             None => f.write_str(", no entries")?,
         }
-        if self.needs_operator {
+        if self.details.needs_operator {
             f.write_str(", waiting for `kontiki add`")?;
         } else if !self.waiting_for.is_empty() {
             write!(f, ", waiting for {}", self.waiting_for.join(", "))?;
@@ -177,18 +216,22 @@ impl fmt::Display for Status {
 }
 
 /// A member of the cluster, as reported by one node. See [`Status`] for an example.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// Its JSON follows the same rules as that of [`Status`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
     /// Name in the config.
     pub name: String,
     /// UDP address, as in the config or in the request that added the member. If a node has
     /// returned at another IP address, it is the new one.
+    #[serde(with = "address")]
     pub address: NodeAddress,
     /// Whether the member votes.
     pub role: MemberRole,
     /// The number that identifies the member's log ([`Status::node_id`]). `None` if the
     /// member has never been in contact with the cluster.
+    #[serde(with = "optional_node_id")]
     pub node_id: Option<u64>,
     /// Whether the member is up or down, as agreed by the cluster. `None` if this was never
     /// decided, for example because the member has never been in contact with the cluster. Also
@@ -202,6 +245,7 @@ pub struct MemberStatus {
     ///
     /// This is local information, and not agreed by the cluster. The leader communicates with all
     /// members many times per second. Other nodes communicate with each other only occasionally.
+    #[serde(rename = "heard_ago_seconds", with = "seconds")]
     pub heard_ago: Option<Duration>,
     /// Whether this node expected a message from the member and has missed more than two
     /// heartbeats. This is only possible if this node or the member is the leader.
@@ -215,6 +259,7 @@ pub struct MemberStatus {
     pub lag_entries: Option<u64>,
     /// Smoothed round-trip time between the leader and the member, including its disk. `None` if
     /// this node is not the leader, or has not measured it yet.
+    #[serde(rename = "round_trip_seconds", with = "seconds")]
     pub round_trip: Option<Duration>,
 }
 
@@ -239,7 +284,7 @@ impl MemberStatus {
 /// messages regularly again. A member that was stopped, restarted, removed or replaced is also marked
 /// as down. See [`Status`] and [`on_liveness_change`](crate::StateMachine::on_liveness_change) for
 /// examples.
-#[derive(Clone, Copy, Eq)]
+#[derive(Clone, Copy, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Liveness {
     /// Whether the member is up.
@@ -248,6 +293,7 @@ pub struct Liveness {
     /// the index as a fencing token: work that a member started while it was up at this index is
     /// invalid as soon as there is a newer change for this member.
     pub index: u64,
+    #[serde(skip)]
     follows_stop: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Functions that only tests and fuzzers use.
 
 #[cfg(test)]
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
@@ -12,7 +12,7 @@ use super::config::Config;
 #[cfg(test)]
 use super::{
     client::RawReply,
-    status::{Role, Status},
+    status::{Role, Status, StatusDetails},
 };
 
 #[cfg(all(test, feature = "tracing"))]
@@ -41,36 +41,10 @@ impl Status {
         Status {
             node: node.into(),
             role: Role::Uninitialized,
-            term: 0,
-            leader: None,
-            entry: None,
-            members: Vec::new(),
             node_id: 1,
-            fencing_token: None,
-            quorum_ago: None,
             waiting_for: waiting_for.iter().map(|name| name.to_string()).collect(),
-            voted_for: None,
-            commit_index: 0,
-            last_index: 0,
-            election_in: None,
-            commit_stalled_for: None,
-            applied_index: 0,
-            state_age: None,
-            unapplied_commits: 0,
-            machine_busy_for: None,
-            skipped_until: None,
-            diverged_at: None,
-            different_states: 0,
-            snapshot_failure: None,
-            split_from: Vec::new(),
-            needs_operator: false,
-            heartbeat: Duration::ZERO,
-            cluster_name: None,
-            program_version: 0,
-            feature_level: 0,
-            pending_requests: 0,
-            failure: None,
-            recorder: Some(Arc::default()),
+            details: StatusDetails { recorder: Some(Arc::default()), ..StatusDetails::default() },
+            ..Status::empty()
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_channel::oneshot;
 
@@ -12,14 +11,11 @@ use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::state_machine::CommandCheck;
-use crate::api::status::{MemberStatus, Role, Status};
+use crate::api::status::Status;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::without_mark;
 
-use super::clock::Moment;
-use super::mailbox::{
-    LastContact, Mailbox, NodeInput, PublishedMember, PublishedStatus, Responder, RunState,
-};
+use super::mailbox::{Mailbox, NodeInput, Responder, RunState};
 
 /// A node, as its clients see it.
 #[derive(Clone, Copy)]
@@ -83,68 +79,21 @@ impl NodeAccess<'_> {
     }
 
     pub(super) fn status(&self) -> Status {
-        if !self.mailbox.process.is_current() {
-            // The published status may be locked by a thread that does not exist in this process.
-            return self.status_from(RunState::Stopped, &PublishedStatus::empty());
+        let (mailbox, settings) = (self.mailbox, self.config.settings());
+        let mut status = Status::empty();
+        // After a fork, the lock may belong to a thread that does not exist in this process.
+        if mailbox.process.is_current() {
+            let run_state = mailbox.run_state();
+            status = mailbox.published.lock().read(run_state == RunState::Running);
+            status.details.failure =
+                (run_state == RunState::Failed).then(|| mailbox.failure_reason());
         }
-        let run_state = self.mailbox.run_state();
-        self.status_from(run_state, &self.mailbox.published.lock())
-    }
-
-    /// Converts the published status.
-    fn status_from(&self, run_state: RunState, published: &PublishedStatus) -> Status {
-        // Read the clock last. If the process is suspended before this line, all ages include the
-        // pause.
-        let now = Moment::now();
-        let time_since = |at: Moment| now.since(at);
-        let is_running = run_state == RunState::Running;
-        let member = |member: &PublishedMember| MemberStatus {
-            heard_ago: match member.last_contact {
-                LastContact::Never => None,
-                LastContact::At(at) => Some(time_since(at)),
-                LastContact::Own => Some(Duration::ZERO),
-            },
-            suspected: is_running
-                && member.suspicion.as_ref().is_some_and(|period| period.contains(&now)),
-            lag_entries: member.status.lag_entries.filter(|_| is_running),
-            round_trip: member.status.round_trip.filter(|_| is_running),
-            ..member.status.clone()
-        };
-        Status {
-            node: self.mailbox.name.clone(),
-            role: if is_running { published.role } else { Role::Stopped },
-            term: published.term,
-            leader: published.leader.clone().filter(|_| is_running),
-            entry: published.entry.clone(),
-            members: published.members.iter().map(member).collect(),
-            node_id: published.node_id,
-            fencing_token: published.fencing_token.filter(|_| is_running),
-            quorum_ago: published.quorum_at.map(time_since),
-            skipped_until: Some(published.faults.skipped_until)
-                .filter(|until| *until > self.config.settings().accept_skipped_until),
-            diverged_at: published.faults.diverged_at.map(|index| index.0),
-            different_states: published.different_states,
-            snapshot_failure: published.snapshot_failure.clone(),
-            split_from: published.split_from.clone(),
-            waiting_for: if is_running { published.waiting_for.clone() } else { Vec::new() },
-            needs_operator: is_running && published.needs_operator,
-            voted_for: published.voted_for.clone(),
-            commit_index: published.commit_index,
-            commit_stalled_for: published.commit_stalled_at.filter(|_| is_running).map(time_since),
-            applied_index: published.applied_index,
-            state_age: published.state_fresh_at.map(time_since),
-            unapplied_commits: published.unapplied_commits,
-            machine_busy_for: published.machine_busy_at.map(time_since),
-            heartbeat: published.heartbeat,
-            cluster_name: self.config.settings().cluster_name.clone(),
-            last_index: published.last_index,
-            election_in: published.election_at.filter(|_| is_running).map(|at| at.since(now)),
-            program_version: published.program_version,
-            feature_level: published.feature_level,
-            pending_requests: self.mailbox.limiter.requests(),
-            failure: (run_state == RunState::Failed).then(|| self.mailbox.failure_reason()),
-            recorder: Some(Arc::clone(&self.mailbox.recorder)),
-        }
+        status.node = mailbox.name.clone();
+        status.pending_requests = mailbox.limiter.requests();
+        status.details.skipped_until.take_if(|until| *until <= settings.accept_skipped_until);
+        status.details.cluster_name = settings.cluster_name.clone();
+        status.details.recorder = Some(Arc::clone(&mailbox.recorder));
+        status
     }
 }
 

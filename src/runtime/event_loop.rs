@@ -401,7 +401,7 @@ impl<'a> EventLoop<'a> {
                 Ok(NodeInput::Hashed(digest)) => self.engine.hashed(digest),
                 Ok(NodeInput::Stop(run)) if run == self.run => {
                     // The program must lose its locks before the leader learns of the stop.
-                    self.mailbox.published.lock().fencing_token = None;
+                    self.mailbox.published.lock().status.fencing_token = None;
                     if !self.engine.resign(now) {
                         return Err(StopReason::Stopped);
                     }
@@ -920,9 +920,9 @@ mod tests {
     #[test]
     fn the_published_commit_index_does_not_decrease() {
         with_event_loop(|event_loop, _| {
-            event_loop.mailbox.published.lock().commit_index = 5;
+            event_loop.mailbox.published.lock().status.commit_index = 5;
             assert!(event_loop.process_output(Time(0)).is_ok());
-            assert_eq!(event_loop.mailbox.published.lock().commit_index, 5);
+            assert_eq!(event_loop.mailbox.published.lock().status.commit_index, 5);
         });
     }
 
@@ -933,10 +933,10 @@ mod tests {
         let mut first_run = start(&config, &poll, &mailbox);
         commit_first_command(&mut first_run);
         first_run.shut_down(StopReason::Stopped);
-        assert_eq!(mailbox.published.lock().members.len(), 1);
+        assert_eq!(mailbox.published.lock().status.members.len(), 1);
         let mut without_log = start(&config, &poll, &mailbox);
         assert!(without_log.process_output(Time(0)).is_ok());
-        assert_eq!(mailbox.published.lock().members.len(), 0);
+        assert_eq!(mailbox.published.lock().status.members.len(), 0);
     }
 
     /// A follower represents all times before its start as 0. If it published this time, the
@@ -947,7 +947,10 @@ mod tests {
             for (quorum_at, is_published) in [(Time(0), false), (Time(1), true)] {
                 event_loop.engine.cluster_mut().set_quorum_at(quorum_at);
                 assert!(event_loop.process_output(Time(1)).is_ok());
-                assert_eq!(event_loop.mailbox.published.lock().quorum_at.is_some(), is_published);
+                assert_eq!(
+                    event_loop.mailbox.published.lock().moments.quorum_at.is_some(),
+                    is_published
+                );
             }
         });
     }
@@ -962,7 +965,7 @@ mod tests {
         commit_first_command(&mut event_loop);
         let started_at = event_loop.started_at;
         let stalled_since_us = || {
-            let stalled_at = mailbox.published.lock().commit_stalled_at;
+            let stalled_at = mailbox.published.lock().moments.commit_stalled_at;
             stalled_at.map(|at| at.since(started_at).as_micros())
         };
         let writes = [Time(1_000), Time(2_000)].map(|now| {
@@ -1073,7 +1076,7 @@ mod tests {
         let resources = open_resources(&config, "a", None, poll.registry()).unwrap();
         let mut event_loop =
             EventLoop::new(&mailbox, &config, resources, &mut Some(saved), 1).unwrap();
-        let published_learner = || mailbox.published.lock().members[2].status.name.clone();
+        let published_learner = || mailbox.published.lock().status.members[2].name.clone();
         assert!(event_loop.process_output(Time(0)).is_ok());
         assert_eq!(published_learner(), "lost");
 
@@ -1140,7 +1143,7 @@ mod tests {
         let (config, poll, mailbox) = single_node();
         let obsolete = starting_with(snapshot_of(b"state"));
         mailbox.mark_running(1);
-        mailbox.published.lock().commit_index = 50;
+        mailbox.published.lock().status.commit_index = 50;
         // This result of a thread belongs to the obsolete log.
         mailbox.enqueue(NodeInput::OfRun(1, RunInput::Saved));
 
@@ -1153,8 +1156,8 @@ mod tests {
         event_loop.engine.tick(Time(0));
         flush(&mut event_loop, Time(0));
         let published = mailbox.published.lock();
-        assert_eq!(published.waiting_for, ["b"]);
-        assert_eq!(published.commit_index, 0);
+        assert_eq!(published.status.waiting_for, ["b"]);
+        assert_eq!(published.status.commit_index, 0);
     }
 
     /// The event loop can take a result of the state machine and the stop in one iteration.
@@ -1165,7 +1168,7 @@ mod tests {
         commit_first_command(&mut event_loop);
         request_command(&mut event_loop, Time(0));
         event_loop.engine.flush(&mut event_loop.output, Time(0));
-        let published = || mailbox.published.lock().entry.as_ref().map(|entry| entry.index);
+        let published = || mailbox.published.lock().status.entry.as_ref().map(|entry| entry.index);
         let newest = event_loop.engine.newest().map(|entry| entry.index);
         assert!(published() < newest);
         event_loop.shut_down(StopReason::Stopped);

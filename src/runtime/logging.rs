@@ -493,7 +493,7 @@ impl Drop for EventLogger<'_> {
 
 /// Sends the last event of a run, after the published status has changed.
 pub(super) fn emit_stopped(mailbox: &Mailbox, config: &Config) {
-    let term = mailbox.published.lock().term;
+    let term = mailbox.published.lock().status.term;
     config.emit(&Event::Role { node: mailbox.name.clone(), term, role: Role::Stopped });
 }
 
@@ -519,7 +519,7 @@ pub(super) fn log_late_disk_failure(mailbox: &Mailbox, reason: &str) {
 
 /// Logs an event of a node that is starting or has stopped.
 fn log_while_stopped(mailbox: &Mailbox, level: Level, text: &str) {
-    let term = mailbox.published.lock().term;
+    let term = mailbox.published.lock().status.term;
     write_line(&mailbox.name, level, text, None, term, Role::Stopped);
 }
 
@@ -527,7 +527,7 @@ fn log_while_stopped(mailbox: &Mailbox, level: Level, text: &str) {
 fn log_published(mailbox: &Mailbox, level: Level, text: &str, index: Option<u64>) {
     let (term, role) = {
         let published = mailbox.published.lock();
-        (published.term, published.role)
+        (published.status.term, published.status.role)
     };
     write_line(&mailbox.name, level, text, index, term, role);
 }

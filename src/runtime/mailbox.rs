@@ -3,14 +3,11 @@
 //! queued, and the node's thread is woken if it sleeps.
 
 use std::io;
-use std::mem;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 use futures_channel::oneshot;
@@ -20,15 +17,12 @@ use parking_lot::{Mutex, RwLock};
 use crate::api::callback_guard::{Process, drop_without_panic};
 use crate::api::client::ledger::{Answer, OpenCommand};
 use crate::api::client::{Request, RequestResult};
-use crate::api::entry::Entry;
 use crate::api::error::{Error, RequestError};
 use crate::api::recorder::{Recorder, RequestLabel};
 use crate::api::state_machine::CommandCheck;
-use crate::api::status::{MemberStatus, Role};
-use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure, StateFaults};
-use crate::raft::PersistedState;
-use crate::runtime::clock::Moment;
-use crate::types::ids::{ClusterId, NodeId, Time, WriteNumber};
+use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
+use crate::runtime::published::Published;
+use crate::types::ids::{Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
@@ -217,131 +211,6 @@ impl Drop for Responder {
     }
 }
 
-/// The published status of a node, which `check_committed_entry` returns.
-#[derive(Debug)]
-pub(crate) struct PublishedStatus {
-    pub(crate) role: Role,
-    pub(crate) term: u64,
-    pub(crate) leader: Option<String>,
-    pub(crate) entry: Option<Entry>,
-    pub(crate) members: Vec<PublishedMember>,
-    pub(crate) node_id: u64,
-    pub(crate) cluster: Option<ClusterId>,
-    pub(crate) fencing_token: Option<u64>,
-    pub(crate) quorum_at: Option<Moment>,
-    /// Expected interval between the heartbeats of the leader.
-    pub(crate) heartbeat: Duration,
-    pub(crate) waiting_for: Vec<String>,
-    pub(crate) needs_operator: bool,
-    pub(crate) split_from: Vec<String>,
-    pub(crate) faults: StateFaults,
-    pub(crate) different_states: usize,
-    pub(crate) snapshot_failure: Option<String>,
-    /// The node id that this node voted for.
-    pub(crate) vote: Option<NodeId>,
-    /// The name of the node in `vote`.
-    pub(crate) voted_for: Option<String>,
-    pub(crate) commit_index: u64,
-    /// Since when entries have been waiting without any new commit. `None` if no entry is waiting.
-    pub(crate) commit_stalled_at: Option<Moment>,
-    pub(crate) applied_index: u64,
-    /// Since when the thread of the state machine has been working without a result.
-    pub(crate) machine_busy_at: Option<Moment>,
-    /// The state contains everything that was committed before this time.
-    pub(crate) state_fresh_at: Option<Moment>,
-    /// Number of entries that are known to be committed, but not applied yet.
-    pub(crate) unapplied_commits: u64,
-    pub(crate) last_index: u64,
-    pub(crate) election_at: Option<Moment>,
-    /// The lowest program version among the members.
-    pub(crate) program_version: u32,
-    pub(crate) feature_level: u32,
-}
-
-/// The published status of a member. `heard_ago` and `suspected` are set when it is read.
-#[derive(Debug)]
-pub(crate) struct PublishedMember {
-    pub(crate) status: MemberStatus,
-    pub(crate) last_contact: LastContact,
-    /// The period in which the member is suspected, unless the status changes before.
-    pub(crate) suspicion: Option<Range<Moment>>,
-}
-
-/// Time of the last message from a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastContact {
-    Never,
-    At(Moment),
-    /// The member is this node.
-    Own,
-}
-
-impl PublishedStatus {
-    /// Publishes this entry if it is newer than the published one. A restarted node applies its log
-    /// again, and must not publish older entries.
-    pub(crate) fn publish_entry(&mut self, entry: Option<&Entry>) {
-        let published_index = self.entry.as_ref().map(|entry| entry.index);
-        if entry.map(|entry| entry.index) > published_index {
-            self.entry = entry.cloned();
-        }
-    }
-
-    /// Publishes the saved state of a node that is about to start. Its event loop publishes the
-    /// rest.
-    pub(crate) fn reset_to(&mut self, saved: &PersistedState) {
-        // Otherwise, the published entry belongs to an earlier log.
-        let keeps_log = saved.hard.cluster.is_some() && saved.node_id.0 == self.node_id;
-        *self = PublishedStatus {
-            role: saved.role(),
-            term: saved.hard.term.0,
-            node_id: saved.node_id.0,
-            last_index: saved.log.last_index().0,
-            entry: self.entry.take().filter(|_| keeps_log),
-            commit_index: if keeps_log { self.commit_index } else { 0 },
-            members: mem::take(&mut self.members),
-            program_version: if keeps_log { self.program_version } else { 0 },
-            ..PublishedStatus::empty()
-        };
-        for member in &mut self.members {
-            (member.suspicion, member.last_contact) = (None, LastContact::Never);
-            (member.status.lag_entries, member.status.round_trip) = (None, None);
-        }
-    }
-
-    pub(crate) fn empty() -> PublishedStatus {
-        PublishedStatus {
-            role: Role::Stopped,
-            term: 0,
-            leader: None,
-            entry: None,
-            members: Vec::new(),
-            node_id: 0,
-            cluster: None,
-            fencing_token: None,
-            quorum_at: None,
-            heartbeat: Duration::ZERO,
-            waiting_for: Vec::new(),
-            needs_operator: false,
-            split_from: Vec::new(),
-            faults: StateFaults::default(),
-            different_states: 0,
-            snapshot_failure: None,
-            vote: None,
-            voted_for: None,
-            commit_index: 0,
-            commit_stalled_at: None,
-            applied_index: 0,
-            machine_busy_at: None,
-            state_fresh_at: None,
-            unapplied_commits: 0,
-            last_index: 0,
-            election_at: None,
-            program_version: 0,
-            feature_level: 0,
-        }
-    }
-}
-
 /// The data that a `RaftNode` shares with its threads.
 pub(crate) struct Mailbox {
     pub(crate) name: String,
@@ -356,7 +225,7 @@ pub(crate) struct Mailbox {
     run_and_state: AtomicU64,
     pub(crate) limiter: Arc<RequestLimiter>,
     pub(crate) recorder: Arc<Recorder>,
-    pub(crate) published: Mutex<PublishedStatus>,
+    pub(crate) published: Mutex<Published>,
     /// The check of the current state machine for new commands.
     pub(crate) command_check: RwLock<Option<CommandCheck>>,
     failure: Mutex<Option<String>>,
@@ -388,7 +257,7 @@ impl Mailbox {
             run_and_state: AtomicU64::new(encode_state(1, RunState::NotStarted)),
             limiter: Arc::default(),
             recorder: Arc::new(Recorder::new(directory)),
-            published: Mutex::new(PublishedStatus::empty()),
+            published: Mutex::new(Published::empty()),
             command_check: RwLock::new(None),
             failure: Mutex::new(None),
             unavailable: Mutex::new(None),

@@ -15,7 +15,7 @@
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
-//! | `status_publisher`, `logging`, `state_warnings` | the status, log lines and events |
+//! | `status_publisher`, `published`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
 //! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
 //! | `udp`, `clock`, `os_random` | the socket, the time and random numbers |
@@ -37,6 +37,7 @@ pub(crate) mod migrate;
 pub(crate) mod node;
 mod open_storage;
 mod os_random;
+mod published;
 pub(crate) mod remote;
 mod resolver;
 mod resources;

@@ -18,7 +18,9 @@ fn a_node_without_a_disk_remembers_its_obsolete_log_while_it_is_stopped() {
     let (config, ..) = single_node();
     let lost_log = summarize_lost_log(&starting_with(snapshot_of(b"state")));
     let stopped = run_node(&config, PersistedState::empty(NodeId(3)), lost_log, |mailbox| {
-        until("b to be reported as missing", || mailbox.published.lock().waiting_for == ["b"]);
+        until("b to be reported as missing", || {
+            mailbox.published.lock().status.waiting_for == ["b"]
+        });
         mailbox.request_stop();
     });
     assert!(stopped.lost_log.is_some());
@@ -72,7 +74,7 @@ fn a_node_without_a_disk_records_the_log_that_it_gives_up() {
         // With two commands, the last entry is not the one that adds the learner.
         for _ in 0..2 {
             let index = leader.client_request(()).unwrap().wait().unwrap().index;
-            until("the commit", || mailbox.published.lock().commit_index >= index);
+            until("the commit", || mailbox.published.lock().status.commit_index >= index);
         }
         mailbox.request_stop();
     })

@@ -4,7 +4,8 @@ use std::fmt;
 
 /// The role of a node (Raft §5.1). See [`Status`](crate::Status) and [`Event`](crate::Event) for
 /// examples.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum Role {
     /// The node is not running. It does not communicate.

@@ -150,12 +150,14 @@ impl Host for NodeHost {
             standing: Standing::of(status.role, status.leader.is_some()),
             term: status.term,
             // A node that is far behind knows more than its own log shows.
-            commit_index: status.commit_index.max(status.applied_index + status.unapplied_commits),
+            commit_index: status
+                .commit_index
+                .max(status.applied_index + status.details.unapplied_commits),
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
             details: Some(Details {
                 feature_level: status.feature_level,
                 cluster,
-                is_split: !status.split_from.is_empty(),
+                is_split: !status.details.split_from.is_empty(),
                 is_restored: self.is_restored,
                 name: status.node,
             }),
@@ -164,7 +166,7 @@ impl Host for NodeHost {
 
     fn has_left(&self) -> bool {
         self.mailbox.request_error().is_some()
-            || self.mailbox.published.lock().role == Role::Removed
+            || self.mailbox.published.lock().status.role == Role::Removed
     }
 
     /// Remote clients leave half of the limits to the program of the node, except for urgent calls.

@@ -27,7 +27,10 @@ use self::versions::ClusterVersions;
 pub use crate::types::conf_state::MAX_VOTERS;
 
 /// The role of a member in the cluster. See [`Status`](crate::Status) for an example.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
+)]
+#[serde(rename_all = "kebab-case")]
 pub enum MemberRole {
     /// Votes and counts towards the majority.
     Voter,
