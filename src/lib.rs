@@ -194,6 +194,7 @@ pub mod sim;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod transport;
 mod types;
 

@@ -146,7 +146,7 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// The folders of `src` that contain the product.
-const PRODUCT_FOLDERS: [&str; 10] = [
+const PRODUCT_FOLDERS: [&str; 11] = [
     "api",
     "cluster",
     "engine",
@@ -155,6 +155,7 @@ const PRODUCT_FOLDERS: [&str; 10] = [
     "rsm",
     "runtime",
     "storage",
+    "threads",
     "transport",
     "types",
 ];

@@ -1,6 +1,6 @@
 //! The public types and traits, and the config. `lib.rs` exports them.
 //!
-//! May use: `types`.
+//! May use: `types`, `threads`.
 //!
 //! - `config` reads and validates the settings of a cluster.
 //! - `client` contains requests and their replies, and `error` all errors.
@@ -8,12 +8,7 @@
 //!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` and `json_fields` write statuses and errors as JSON.
-//! - `program_log` passes messages to the logger of the program.
-//! - `callback_guard` detects a callback that waits for its own node.
-//! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
-//!   files, so they must not import from `crate`.
 
-pub mod callback_guard;
 pub mod client;
 pub mod combined;
 pub mod config;
@@ -24,13 +19,10 @@ pub mod health;
 mod json;
 mod json_fields;
 pub mod metrics;
-pub mod program_log;
 pub mod recorder;
 pub mod replicated;
-pub mod spin_wait;
 pub mod state_machine;
 pub mod status;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
 pub mod watch;
-pub mod yielding;

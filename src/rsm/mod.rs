@@ -1,6 +1,6 @@
 //! The replicated state of one node: the result of applying the client entries of the log.
 //!
-//! May use: `types`, `api`.
+//! May use: `types`, `threads`, `api`.
 //!
 //! ```text
 //!                                ┌── sessions: applied sequence numbers
@@ -93,16 +93,16 @@ use bytes::Bytes;
 use log::Level;
 use serde_json::Value;
 
-use crate::api::callback_guard::{Callback, CallbackMonitor};
 use crate::api::client::{RawReply, RequestResult, StateReader};
 use crate::api::config::CommitHook;
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
-use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
 use crate::api::watch::Watch;
+use crate::threads::callback_guard::{Callback, CallbackMonitor};
+use crate::threads::program_log::{self, Fields};
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state::at_feature_level;

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 
-use crate::api::callback_guard;
 use crate::api::client::ledger::NewCommand;
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::state_machine::CommandCheck;
 use crate::api::status::Status;
+use crate::threads::callback_guard;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::without_mark;
 

@@ -19,14 +19,14 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 
-use crate::api::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
 use crate::api::client::RequestResult;
 use crate::api::error::Error;
-use crate::api::program_log::MACHINE_THREAD;
 use crate::engine::{self, ApplyJob, ApplyResult, JOB_QUERIES_US, UnreportedResults};
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::storage::{OsFiles, SnapshotWriter};
+use crate::threads::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
+use crate::threads::program_log::MACHINE_THREAD;
 use crate::types::encoding::content::Content;
 use crate::types::encoding::output::Output;
 use crate::types::ids::Time;

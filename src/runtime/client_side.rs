@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::api::callback_guard;
 use crate::api::client::ledger::{Caller, Ledger, NewCommand, Tracking, WriteKind};
 use crate::api::client::{Pending, Request, RequestKind};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
+use crate::threads::callback_guard;
 
 use super::exit;
 

@@ -24,10 +24,8 @@ use crate::api::client::RequestResult;
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::api::recorder::{DatagramLabel, Recorder};
-use crate::api::spin_wait::SpinWait;
 use crate::api::state_machine::kind_of;
 use crate::api::state_machine::sealed::Internal;
-use crate::api::yielding::try_yield;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
@@ -35,6 +33,8 @@ use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::storage::{Contradiction, OsFiles, Wal, detach};
+use crate::threads::spin_wait::SpinWait;
+use crate::threads::yielding::try_yield;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::snapshot::Snapshot;
@@ -874,7 +874,7 @@ mod tests {
             event_loop.resolver.resolve(NodeAddress::Host("::1".to_string(), 1));
             let input = next_run_input(event_loop);
             assert!(event_loop.take_run_input(input, Time(0)).is_ok());
-            let events = crate::api::testing::logged_by(|| flush(event_loop, Time(0)));
+            let events = crate::threads::testing::logged_by(|| flush(event_loop, Time(0)));
             assert!(
                 events.iter().any(|event| event["message"].contains("only IPv6")),
                 "{events:?}"
@@ -1216,7 +1216,7 @@ mod tests {
         let event_loop = start(&config, &poll, &mailbox);
         mailbox.enqueue(NodeInput::OfRun(1, RunInput::DiskFailed("disk full".to_string())));
         let events =
-            crate::api::testing::logged_by(|| drop(event_loop.shut_down(StopReason::Stopped)));
+            crate::threads::testing::logged_by(|| drop(event_loop.shut_down(StopReason::Stopped)));
         let warnings = events.iter().filter(|event| event["level"] == "WARN");
         let warnings: Vec<&str> = warnings.map(|event| event["message"].as_str()).collect();
         assert_eq!(warnings, ["the last writes are not on disk: disk full"]);

@@ -8,10 +8,10 @@ use std::panic::catch_unwind;
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use crate::api::callback_guard::{self, Process};
 use crate::api::client::ledger::Ledger;
 use crate::api::config::Config;
 use crate::api::error::CloseError;
+use crate::threads::callback_guard::{self, Process};
 use crate::types::membership::address::NodeAddress;
 
 /// Time for which an end without a limit of its own waits for commands. It covers one change of the

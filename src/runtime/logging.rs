@@ -22,15 +22,15 @@ use std::net::SocketAddr;
 
 use log::Level;
 
-use crate::api::callback_guard::CallbackInProgress;
 use crate::api::config::Config;
 use crate::api::event::Event;
-use crate::api::program_log::{self, Fields};
 use crate::api::status::Role;
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::engine::{DatagramCounters, Engine, EngineStatus};
 use crate::runtime::mailbox::{DelayedWork, Mailbox, Responder};
 use crate::runtime::udp::{BoundSocket, SendError};
+use crate::threads::callback_guard::CallbackInProgress;
+use crate::threads::program_log::{self, Fields};
 use crate::transport::crypto;
 use crate::types::encoding::DecodeError;
 use crate::types::ids::{Index, Time};

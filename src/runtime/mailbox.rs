@@ -14,7 +14,6 @@ use futures_channel::oneshot;
 use mio::Waker;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::callback_guard::{Process, drop_without_panic};
 use crate::api::client::ledger::{Answer, OpenCommand};
 use crate::api::client::{Request, RequestResult};
 use crate::api::error::{Error, RequestError};
@@ -22,6 +21,7 @@ use crate::api::recorder::{Recorder, RequestLabel};
 use crate::api::state_machine::CommandCheck;
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::runtime::published::Published;
+use crate::threads::callback_guard::{Process, drop_without_panic};
 use crate::types::ids::{Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;

@@ -1,7 +1,8 @@
 //! The public node and its client, and everything that needs the operating system: threads, sockets
 //! and the clock.
 //!
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
+//! May use: `types`, `threads`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`,
+//! `remote`.
 //!
 //! The main thread of a node waits for the start and then runs the event loop. Disk writes, the
 //! user's state machine and name lookups have their own threads.
@@ -59,7 +60,6 @@ use std::sync::Arc;
 use crossbeam_channel::Sender;
 use mio::{Poll, Token};
 
-use crate::api::callback_guard;
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::cluster::summarize_lost_log;
@@ -67,6 +67,7 @@ use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
 use crate::storage::Contradiction;
+use crate::threads::callback_guard;
 use crate::types::ids::NodeId;
 use crate::types::keyring::Keyring;
 

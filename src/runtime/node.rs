@@ -9,12 +9,10 @@ use log::Level;
 use mio::{Poll, Waker};
 use parking_lot::Mutex;
 
-use crate::api::callback_guard;
 use crate::api::client::ledger::WriteKind;
 use crate::api::client::{Pending, Request};
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
-use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
 use crate::api::status::Status;
 use crate::raft::PersistedState;
@@ -23,6 +21,8 @@ use crate::runtime::client_side::{self, ClientSide, Origin, deadline_after};
 use crate::runtime::exit::{self, END_LIMIT};
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
 use crate::runtime::{self, NodeThread, StoppedNode};
+use crate::threads::callback_guard;
+use crate::threads::program_log::{self, Fields};
 use crate::types::ids::NodeId;
 
 /// A node of a cluster. It runs in its own threads.

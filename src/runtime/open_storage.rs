@@ -8,12 +8,12 @@ use log::Level;
 
 use crate::api::config::{Config, ValidatedConfig};
 use crate::api::error::Error;
-use crate::api::program_log::{self, Fields};
 use crate::cluster::summarize_lost_log;
 use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::storage::detach::{self, Restore};
 use crate::storage::{self, OsFiles, StorageError, Wal};
+use crate::threads::program_log::{self, Fields};
 use crate::types::ids::NodeId;
 use crate::types::membership::Membership;
 use crate::types::membership::versions::FEATURE_LEVEL;

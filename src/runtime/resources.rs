@@ -6,7 +6,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mio::{Interest, Registry, Token};
 
-use crate::api::callback_guard;
 use crate::api::config::Config;
 use crate::api::error::Error;
 use crate::api::state_machine::sealed::Internal;
@@ -16,6 +15,7 @@ use crate::raft::PersistedState;
 use crate::runtime::udp::{self, BoundSocket};
 use crate::storage::detach;
 use crate::storage::{self, OsFiles, Wal};
+use crate::threads::callback_guard;
 use crate::types::ids::Index;
 use crate::types::keyring::Keyring;
 use crate::types::membership::Membership;

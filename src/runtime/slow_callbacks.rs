@@ -1,6 +1,6 @@
 //! Finds callbacks that run for a long time, and thereby delay all replies of their node.
 
-use crate::api::callback_guard::{Callback, CallbackInProgress};
+use crate::threads::callback_guard::{Callback, CallbackInProgress};
 use crate::types::ids::Time;
 
 /// A callback that runs longer than this is reported, in microseconds.

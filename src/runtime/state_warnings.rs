@@ -4,8 +4,8 @@ use log::Level;
 
 use crate::api::config::Config;
 use crate::api::event::Event;
-use crate::api::program_log::{self, Fields};
 use crate::engine::{ComparisonResult, StateFaults};
+use crate::threads::program_log::{self, Fields};
 use crate::types::ids::Index;
 
 const RESET: &str =

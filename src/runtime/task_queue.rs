@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
 
-use crate::api::spin_wait::SpinWait;
-use crate::api::yielding::MIN_TIME_SLICE;
+use crate::threads::spin_wait::SpinWait;
+use crate::threads::yielding::MIN_TIME_SLICE;
 
 /// Maximum number of yields before the thread sleeps.
 const MAX_YIELDS: usize = 4;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 
-use crate::api::program_log;
 use crate::monotonic_time;
+use crate::threads::program_log;
 
 use super::claim::Claim;
 use super::error::Error;

@@ -107,7 +107,8 @@
 //!   larger one does not arrive in time.
 //!
 //! <!--
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
+//! May use: `types`, `threads`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`,
+//! `remote`.
 //! -->
 
 // The text above is public, so the list of the modules is a plain comment.
@@ -163,12 +164,12 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::api::callback_guard;
 use crate::api::client::Request;
 use crate::api::state_machine::sealed::IntoStateMachine;
 use crate::cluster::BacklogLimit;
 use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, PropertyViolation};
+use crate::threads::callback_guard;
 
 pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
 pub use self::faults::Faults;

@@ -1,10 +1,10 @@
 //! How clients wait for a reply.
 
 /// Includes the library's own implementation, so that both behave the same.
-#[path = "../../../src/api/spin_wait.rs"]
+#[path = "../../../src/threads/spin_wait.rs"]
 #[allow(dead_code)] // used by the tests of the library
 mod spin_wait;
-#[path = "../../../src/api/yielding.rs"]
+#[path = "../../../src/threads/yielding.rs"]
 #[allow(dead_code)] // used by the tests of the library
 pub mod yielding;
 

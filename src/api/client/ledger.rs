@@ -14,9 +14,9 @@ use std::{mem, ptr};
 use log::Level;
 use parking_lot::Mutex;
 
-use crate::api::callback_guard::Process;
 use crate::api::error::{CloseError, RequestError};
-use crate::api::program_log::{self, Fields};
+use crate::threads::callback_guard::Process;
+use crate::threads::program_log::{self, Fields};
 use crate::types::encoding::content::excerpt;
 use crate::types::encoding::output::Output;
 

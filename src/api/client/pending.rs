@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
 
-use crate::api::callback_guard::{self, Process};
 use crate::api::error::RequestError;
-use crate::api::spin_wait::SpinWait;
+use crate::threads::callback_guard::{self, Process};
+use crate::threads::spin_wait::SpinWait;
 
 use super::ledger::Answer;
 use super::reply::{RawReply, Reply, RequestResult};

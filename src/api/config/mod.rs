@@ -42,9 +42,9 @@ use serde_json::{Map, Value, json};
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, Error, RequestError};
 use crate::api::event::{Event, EventBus};
-use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::IntoStateMachine;
+use crate::threads::program_log::{self, Fields};
 use crate::types::keyring::Keyring;
 use crate::types::membership::address::NodeAddress;
 

@@ -9,9 +9,9 @@ use log::Level;
 use parking_lot::Mutex;
 
 use crate::api::error::BoxError;
-use crate::api::program_log::{self, Fields};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::{Internal, IntoStateMachine};
+use crate::threads::program_log::{self, Fields};
 
 type CreateStateMachine = dyn Fn(&str) -> Result<Box<dyn StateMachine>, BoxError> + Send + Sync;
 

@@ -30,7 +30,6 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 
-use crate::api::callback_guard;
 use crate::api::error::Error;
 use crate::api::recorder::DurationRecorder;
 use crate::cluster::wire::outbox::OutboundMessage;
@@ -41,6 +40,7 @@ use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, RunInput};
 use crate::storage::{
     Contradiction, FileSystem, OsFiles, SnapshotStore, StorageError, SyncCounter, Wal,
 };
+use crate::threads::callback_guard;
 use crate::types::ids::{Index, WriteNumber};
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 

@@ -9,16 +9,16 @@ use crossbeam_channel::{Receiver, SendError, Sender};
 use log::Level;
 use mio::{Events, Poll, Waker};
 
-use crate::api::callback_guard;
 use crate::api::error::RequestError;
-use crate::api::program_log::{self, Fields};
-use crate::api::spin_wait::SpinWait;
 use crate::remote::call::Call;
 use crate::remote::client::{RemoteClient, Target};
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::Responder;
 use crate::runtime::resolver::lookup;
 use crate::runtime::udp::DatagramSocket;
+use crate::threads::callback_guard;
+use crate::threads::program_log::{self, Fields};
+use crate::threads::spin_wait::SpinWait;
 use crate::types::ids::Time;
 use crate::types::membership::address::NodeAddress;
 

@@ -10,7 +10,6 @@ use futures_channel::oneshot;
 use mio::{Interest, Poll, Waker};
 use parking_lot::Mutex;
 
-use crate::api::callback_guard::{self, Process};
 use crate::api::client::Pending;
 use crate::api::client::ledger::NewCommand;
 use crate::api::config::Config;
@@ -23,6 +22,7 @@ use crate::runtime::mailbox::{RequestLimiter, Responder};
 use crate::runtime::os_random::random_seed;
 use crate::runtime::resources::{SOCKET, bind_all};
 use crate::runtime::{WAKER, udp};
+use crate::threads::callback_guard::{self, Process};
 
 use super::client_thread::{ClientInput, ClientThread, Inbox, NAME};
 use super::network::link_settings;

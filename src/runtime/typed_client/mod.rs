@@ -475,8 +475,8 @@ mod tests {
     use futures_channel::oneshot;
 
     use super::*;
-    use crate::api::callback_guard::Process;
     use crate::api::error::BoxError;
+    use crate::threads::callback_guard::Process;
 
     #[derive(Debug, PartialEq)]
     struct Picture(Vec<u8>);

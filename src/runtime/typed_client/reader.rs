@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::api::callback_guard::{self, drop_without_panic};
 use crate::api::client::StateReader;
 use crate::api::error::RequestError;
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
+use crate::threads::callback_guard::{self, drop_without_panic};
 
 /// A function that reads a state machine of the type `M`, and its answer.
 pub(super) struct TypedReader<M, F, R> {

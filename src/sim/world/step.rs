@@ -1,12 +1,12 @@
 //! A step of a node. Executes the output of the engine like the event loop of a real node, and
 //! checks all properties.
 
-use crate::api::program_log::Fields;
 use crate::cluster::diagnostics::trace::TraceEvent;
 use crate::cluster::wire::codec::decode_message;
 use crate::cluster::wire::message::Envelope;
 use crate::engine::{EngineOutput, read_chunk};
 use crate::sim::checker::check_engine_bounds;
+use crate::threads::program_log::Fields;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::frame;

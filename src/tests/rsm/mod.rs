@@ -346,7 +346,7 @@ fn only_applied_commands_reach_the_state_machine_and_the_commit_hooks() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let hook_entries = Arc::clone(&seen);
     let hook = Arc::new(move |node: &str, entry: &Entry| {
-        assert!(crate::api::callback_guard::inside_node());
+        assert!(crate::threads::callback_guard::inside_node());
         let id = entry.id().map(str::to_string);
         hook_entries.lock().unwrap().push((node.to_string(), entry.index, id, entry.value()));
     });
@@ -369,7 +369,7 @@ fn only_applied_commands_reach_the_state_machine_and_the_commit_hooks() {
     let second = ("node7".to_string(), 4, Some("a".to_string()), json!(6));
     assert_eq!(*seen.lock().unwrap(), [first, second]);
     assert_eq!(applied.load(Ordering::Relaxed), 2);
-    assert!(!crate::api::callback_guard::inside_node());
+    assert!(!crate::threads::callback_guard::inside_node());
 }
 
 #[test]

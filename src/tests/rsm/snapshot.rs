@@ -8,13 +8,13 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::api::callback_guard;
 use crate::api::client::RawReply;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::state_machine::StateMachine;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplicatedState, ReplyLimits, SessionOutcome};
+use crate::threads::callback_guard;
 use crate::types::ids::{Index, NodeInstance, Term};
 
 use super::reference_model::{ReferenceModel, limits, log};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use log::Level;
 
-use crate::api::program_log::{self, Fields};
+use crate::threads::program_log::{self, Fields};
 
 /// A function of the user that a node calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -109,7 +109,7 @@ pub(crate) fn is_enabled(level: Level) -> bool {
 
 #[cfg(all(test, feature = "tracing"))]
 mod tests {
-    use crate::api::testing::logged_by;
+    use crate::threads::testing::logged_by;
 
     use super::*;
 

@@ -1,0 +1,15 @@
+//! How the threads of the library wait, and how they call the code of the program.
+//!
+//! May use: nothing.
+//!
+//! - `program_log` passes messages to the logger of the program.
+//! - `callback_guard` detects a callback that waits for its own node.
+//! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
+//!   files, so they must not import from `crate`.
+
+pub mod callback_guard;
+pub mod program_log;
+pub mod spin_wait;
+#[cfg(all(test, feature = "tracing"))]
+pub(crate) mod testing;
+pub mod yielding;
