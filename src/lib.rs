@@ -194,14 +194,13 @@ pub mod sim;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod transport;
 mod types;
 
-pub use api::client::{Pending, Reply, Request, block_on};
-pub use api::combined::{Combined, Extension};
+pub use api::client::{Pending, Reply, Request};
+pub use api::combined::Combined;
 pub use api::config::Config;
-#[allow(deprecated)]
-pub use api::deprecated::{Committed, Member, Verdict};
 pub use api::entry::Entry;
 pub use api::error::{BoxError, CloseError, Error, RequestError};
 pub use api::event::Event;
@@ -212,14 +211,20 @@ pub use api::replicated::{Codec, CommandValidator, Fatal, Replicated, Restorable
 pub use api::state_machine::{StateMachine, StateView};
 pub use api::status::{Liveness, MemberRole, MemberStatus, Role, Status};
 pub use api::watch::{Topic, Watch};
-pub use runtime::clock::monotonic_time;
 pub use runtime::export::{Export, export};
 pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
 pub use runtime::remote::Remote;
 pub use runtime::typed_client::{Client, Endpoint, PendingReply};
-pub use storage::{inspect, inspect_summary};
+pub use storage::inspect;
 pub use types::membership::address::NodeAddress;
+
+// Only for the program, the Python package and the tests. They can change in any release.
+#[doc(hidden)]
+pub use {
+    api::client::block_on, api::combined::Extension, runtime::clock::monotonic_time,
+    storage::inspect_summary,
+};
 
 /// Functions for the Python package, beyond the public API. They can change in any release.
 #[doc(hidden)]
@@ -283,11 +288,6 @@ pub mod bindings {
 pub mod guide {
     // Each chapter defines its links for a git host. The first definition of a link counts, so
     // `rustdoc_links.txt` replaces them here.
-
-    #[allow(deprecated)]
-    pub use crate::api::deprecated::chapters::{
-        no_start, one_program, processes, secrets, sizing, timeouts, upgrading,
-    };
 
     #[doc = include_str!("../docs/rustdoc_links.txt")]
     #[doc = include_str!("../docs/getting_started.md")]

@@ -146,7 +146,7 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// The folders of `src` that contain the product.
-const PRODUCT_FOLDERS: [&str; 10] = [
+const PRODUCT_FOLDERS: [&str; 11] = [
     "api",
     "cluster",
     "engine",
@@ -155,6 +155,7 @@ const PRODUCT_FOLDERS: [&str; 10] = [
     "rsm",
     "runtime",
     "storage",
+    "threads",
     "transport",
     "types",
 ];
@@ -238,11 +239,7 @@ fn library_imports() -> imports::Imports {
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
     let is_library = |path: &Path| !is_test(path) && !path.starts_with(&program);
     let files = sources("src").into_iter().filter(|(path, _)| is_library(path));
-    let mut found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
-    // `sim` exports its former names, which are defined with the current ones.
-    found
-        .values_mut()
-        .for_each(|used| used.retain(|it| it.last().is_some_and(|it| it != "deprecated")));
+    let found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
     assert!(found.len() > 100, "found only these modules: {found:?}");
     found
 }

@@ -1,37 +1,28 @@
 //! The public types and traits, and the config. `lib.rs` exports them.
 //!
-//! May use: `types`.
+//! May use: `types`, `threads`.
 //!
 //! - `config` reads and validates the settings of a cluster.
 //! - `client` contains requests and their replies, and `error` all errors.
 //! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
 //!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
-//!   `json` writes statuses and errors as JSON.
-//! - `program_log` passes messages to the logger of the program.
-//! - `callback_guard` detects a callback that waits for its own node.
-//! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
-//!   files, so they must not import from `crate`.
-//! - `deprecated` contains the former names of public items.
+//!   `json` and `json_fields` write statuses and errors as JSON.
 
-pub mod callback_guard;
 pub mod client;
 pub mod combined;
 pub mod config;
-pub mod deprecated;
 pub mod entry;
 pub mod error;
 pub mod event;
 pub mod health;
 mod json;
+mod json_fields;
 pub mod metrics;
-pub mod program_log;
 pub mod recorder;
 pub mod replicated;
-pub mod spin_wait;
 pub mod state_machine;
 pub mod status;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
 pub mod watch;
-pub mod yielding;

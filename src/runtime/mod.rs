@@ -1,7 +1,8 @@
 //! The public node and its client, and everything that needs the operating system: threads, sockets
 //! and the clock.
 //!
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
+//! May use: `types`, `threads`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`,
+//! `remote`.
 //!
 //! The main thread of a node waits for the start and then runs the event loop. Disk writes, the
 //! user's state machine and name lookups have their own threads.
@@ -15,7 +16,7 @@
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
-//! | `status_publisher`, `logging`, `state_warnings` | the status, log lines and events |
+//! | `status_publisher`, `published`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
 //! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
 //! | `udp`, `clock`, `os_random` | the socket, the time and random numbers |
@@ -37,6 +38,7 @@ pub(crate) mod migrate;
 pub(crate) mod node;
 mod open_storage;
 mod os_random;
+mod published;
 pub(crate) mod remote;
 mod resolver;
 mod resources;
@@ -58,7 +60,6 @@ use std::sync::Arc;
 use crossbeam_channel::Sender;
 use mio::{Poll, Token};
 
-use crate::api::callback_guard;
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::cluster::summarize_lost_log;
@@ -66,6 +67,7 @@ use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
 use crate::storage::Contradiction;
+use crate::threads::callback_guard;
 use crate::types::ids::NodeId;
 use crate::types::keyring::Keyring;
 

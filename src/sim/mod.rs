@@ -46,7 +46,7 @@
 //! - All nodes agree on the program version of each entry. A node stops if its program is too old.
 //! - Every snapshot of your state machine succeeds.
 //!
-//! At the end, [`linearizability`] checks the answers that the clients received, unless you test
+//! At the end, the simulator checks that the answers to clients are linearizable, unless you test
 //! your own state machine. This check does not depend on Raft. Local queries may see an old state,
 //! so they are compared with the [age](crate::Reply::age) in their replies instead. If a property
 //! does not hold, the run ends with a [`Violation`], which contains the property, its source and
@@ -107,7 +107,8 @@
 //!   larger one does not arrive in time.
 //!
 //! <!--
-//! May use: `types`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`, `remote`.
+//! May use: `types`, `threads`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`,
+//! `remote`.
 //! -->
 
 // The text above is public, so the list of the modules is a plain comment.
@@ -130,7 +131,6 @@ pub(crate) mod checker;
 pub(crate) mod clients;
 mod clock;
 pub(crate) mod conditions;
-mod deprecated;
 pub(crate) mod detector_checks;
 pub(crate) mod disk;
 pub(crate) mod engine_cluster;
@@ -141,6 +141,7 @@ mod faults;
 pub mod fuzz;
 pub(crate) mod harness;
 mod kv_machine;
+#[doc(hidden)]
 pub mod linearizability;
 pub(crate) mod nemesis;
 pub(crate) mod network;
@@ -163,22 +164,19 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::api::callback_guard;
 use crate::api::client::Request;
 use crate::api::state_machine::sealed::IntoStateMachine;
 use crate::cluster::BacklogLimit;
 use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, PropertyViolation};
+use crate::threads::callback_guard;
 
 pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
 pub use self::faults::Faults;
 pub use self::report::{Report, Violation};
 pub use self::rng::SimRng;
+#[doc(hidden)]
 pub use self::wan::{WanReport, WanRun};
-#[allow(deprecated)]
-pub use crate::sim::deprecated::{
-    Chance, Crossed, NODES_LIMIT, VOTERS_LIMIT, Vigil, Watched, WideArea, linear,
-};
 
 use self::nemesis::Nemesis;
 use self::rng::micros;

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
 
-use crate::api::callback_guard::{self, Process};
 use crate::api::error::RequestError;
-use crate::api::spin_wait::SpinWait;
+use crate::threads::callback_guard::{self, Process};
+use crate::threads::spin_wait::SpinWait;
 
 use super::ledger::Answer;
 use super::reply::{RawReply, Reply, RequestResult};
@@ -48,13 +48,6 @@ const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 /// let mut pending = node.client_request(json!(2))?;
 /// while pending.try_reply()?.is_none() {
 ///     std::thread::yield_now();
-/// }
-///
-/// // Block for a limited time.
-/// let mut pending = node.client_request(json!(3))?;
-/// match pending.wait_timeout(Duration::from_secs(5))? {
-///     Some(reply) => println!("committed at {}", reply.index),
-///     None => println!("still pending"),
 /// }
 ///
 /// // Await the answer, with any runtime.
@@ -115,6 +108,7 @@ impl Pending {
     /// # Errors
     ///
     /// Like [`wait`](Pending::wait). The end of the time limit is no error.
+    #[doc(hidden)]
     pub fn wait_timeout(&mut self, limit: Duration) -> Result<Option<Reply>, RequestError> {
         if limit.is_zero() {
             return self.try_reply();

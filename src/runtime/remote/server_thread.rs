@@ -12,12 +12,10 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 use futures_channel::oneshot;
 
-use crate::api::callback_guard;
 use crate::api::client::{Pending, RawReply, RequestResult};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::metrics::prometheus;
-use crate::api::spin_wait::SpinWait;
 use crate::api::status::Role;
 use crate::remote::call::{Call, Lane};
 use crate::remote::server::{Host, Server, Ticket};
@@ -26,6 +24,8 @@ use crate::runtime::access::NodeAccess;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::runtime::udp::DatagramSocket;
+use crate::threads::callback_guard;
+use crate::threads::spin_wait::SpinWait;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::snapshot::put_snapshot_meta;
 use crate::types::ids::{NodeId, Time};
@@ -150,12 +150,14 @@ impl Host for NodeHost {
             standing: Standing::of(status.role, status.leader.is_some()),
             term: status.term,
             // A node that is far behind knows more than its own log shows.
-            commit_index: status.commit_index.max(status.applied_index + status.unapplied_commits),
+            commit_index: status
+                .commit_index
+                .max(status.applied_index + status.details.unapplied_commits),
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
             details: Some(Details {
                 feature_level: status.feature_level,
                 cluster,
-                is_split: !status.split_from.is_empty(),
+                is_split: !status.details.split_from.is_empty(),
                 is_restored: self.is_restored,
                 name: status.node,
             }),
@@ -164,7 +166,7 @@ impl Host for NodeHost {
 
     fn has_left(&self) -> bool {
         self.mailbox.request_error().is_some()
-            || self.mailbox.published.lock().role == Role::Removed
+            || self.mailbox.published.lock().status.role == Role::Removed
     }
 
     /// Remote clients leave half of the limits to the program of the node, except for urgent calls.
