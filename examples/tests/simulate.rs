@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::simulate::{SimulationOptions, run_seeds, silence_panics_of_runs};
 
 #[path = "../../tests/common/cargo.rs"]
+#[allow(dead_code)] // this test compiles no program of its own
 mod cargo;
 #[path = "../simulate.rs"]
 #[allow(dead_code)] // `main` and the functions that only it uses

@@ -32,7 +32,10 @@ DESCRIBE = """
                 return
             for it in parameters:
                 is_optional = it.default is not it.empty
-                items[path]["parameters"].append([it.name, it.kind.name, is_optional])
+                # A caller cannot use the names of the other kinds.
+                is_named = it.kind in (it.POSITIONAL_OR_KEYWORD, it.KEYWORD_ONLY)
+                name = it.name if is_named else it.kind.name
+                items[path]["parameters"].append([name, it.kind.name, is_optional])
 
     package = importlib.import_module("kontiki_raft")
     for name in package.__all__:
@@ -47,9 +50,15 @@ def test_each_public_name_and_parameter_of_the_release_exists(spawn):
     children = [spawn(DESCRIBE, RELEASE / "python"), spawn(DESCRIBE)]
     released, current = (json.loads(child.communicate(timeout=60)[0]) for child in children)
     assert "Guard.release" in released
+    # Only the package creates these objects.
+    for name in ["Endless", "Terms"]:
+        del released[f"{name}.__init__"]
     assert released.keys() - current.keys() == set()
     for path, old in released.items():
         assert set(old["bases"]) <= set(current[path]["bases"]), path
+        # Python itself calls the other special methods.
+        if path.endswith("__") and not path.endswith("__init__"):
+            continue
         parameters = current[path]["parameters"]
         by_position = [it for it in old["parameters"] if it[1] == "POSITIONAL_OR_KEYWORD"]
         assert [it[:2] for it in parameters[: len(by_position)]] == [it[:2] for it in by_position]
