@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use crate::runtime::client_side::ClientSide;
 use crate::{Client, Config, PendingReply, RaftNode, Remote, Request, RequestError};
 
 use super::error::Error;
-use super::format::{self, Action, Effect, LEVEL, Outcome, Query, Refusal, Reply, refusal};
+use super::format::{self, Action, Effect, Outcome, Query, Refusal, Reply, refusal};
 use super::legacy;
 use super::operation::Operation;
 use super::state::Shared;
@@ -60,8 +60,7 @@ pub(super) struct Connection {
     timeout: Option<Duration>,
     /// Number of calls that wait.
     waits: Arc<AtomicUsize>,
-    /// The feature level that a member has reported last. It only rises.
-    member_level: Arc<AtomicU32>,
+    member_level: Arc<legacy::MemberLevel>,
     min_request_time: Duration,
     /// The limits of claims without a lease.
     pub member_limits: Limits,
@@ -150,12 +149,7 @@ impl Connection {
     /// Returns a level that the cluster has reached, or 0 if none is known. It may have a higher one.
     fn feature_level(&self) -> u32 {
         match &self.endpoint {
-            Endpoint::Member(_) if self.member_level.load(Ordering::Relaxed) >= LEVEL => LEVEL,
-            Endpoint::Member(client) => {
-                let level = client.node().check_committed_entry().feature_level;
-                self.member_level.store(level, Ordering::Relaxed);
-                level
-            }
+            Endpoint::Member(client) => self.member_level.of(client.node()),
             Endpoint::Remote(client) => client.cluster().feature_level(),
         }
     }

@@ -15,6 +15,10 @@
 mod calls;
 mod snapshot;
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::RaftNode;
+
 use super::format::{Action, Command, Holder, LEVEL, Refusal};
 
 pub(super) use self::calls::{command_at, query_at, read_command, read_query, read_reply};
@@ -82,6 +86,20 @@ impl Past {
 
     fn needs_format_2(&mut self) {
         self.format = self.format.and(Some(OldFormat::Two));
+    }
+}
+
+/// The feature level that a member has reported last.
+#[derive(Default)]
+pub(super) struct MemberLevel(AtomicU32);
+
+impl MemberLevel {
+    /// The level of a member only rises, so this reads its status only during an upgrade.
+    pub fn of(&self, node: &RaftNode) -> u32 {
+        if self.0.load(Ordering::Relaxed) < LEVEL {
+            self.0.fetch_max(node.check_committed_entry().feature_level, Ordering::Relaxed);
+        }
+        self.0.load(Ordering::Relaxed)
     }
 }
 
