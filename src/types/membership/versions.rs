@@ -26,8 +26,8 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
 /// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
-/// marks a restore (`storage::detach`).
-pub const FEATURE_LEVEL: u32 = 3;
+/// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures.
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// Returns whether this build can decode the messages of a protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {
