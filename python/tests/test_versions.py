@@ -95,16 +95,6 @@ def test_a_node_stops_at_such_a_command_until_it_is_upgraded(tmp_path, new, call
             assert Client(upgraded).read().wait() == 70
 
 
-@CHANGES
-def test_below_feature_level_3_a_log_may_contain_such_a_command(tmp_path, new, call, cause):
-    config = Config.local(["a"]).replace(data_dir=tmp_path)
-    with RaftNode(config.replace(max_feature_level=2), "a", new) as node:
-        call(Client(node)).wait()
-        Client(node).deposit(1).wait()
-    with RaftNode(config, "a", Account) as node:
-        assert Client(node).read().wait() == 101
-
-
 SIGNATURES = [
     lambda self: 0,
     lambda self, a, b=0: 0,

@@ -28,6 +28,7 @@ pub struct Entry {
     program_version: u32,
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
+    is_validated: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -95,7 +96,16 @@ impl Entry {
         value: Range<usize>,
     ) -> Entry {
         let (id, value) = (ByteRange::new(id), ByteRange::new(value));
-        Entry { index, term, program_version: 0, feature_level: u32::MAX, payload, id, value }
+        Entry {
+            index,
+            term,
+            program_version: 0,
+            feature_level: u32::MAX,
+            is_validated: true,
+            payload,
+            id,
+            value,
+        }
     }
 
     /// Sets the program version, for tests of a [`StateMachine`](crate::StateMachine).
@@ -121,9 +131,13 @@ impl Entry {
         Entry { feature_level, ..self }
     }
 
+    pub(crate) fn with_validation(self, is_validated: bool) -> Entry {
+        Entry { is_validated, ..self }
+    }
+
     /// Returns whether all members ran `Replicated::command_validator` at this point of the log.
     pub(crate) fn is_validated(&self) -> bool {
-        self.feature_level >= 3
+        self.is_validated
     }
 
     /// Returns the encoded value.

@@ -102,7 +102,7 @@ pub enum Event {
         /// The [tags](crate::Config::tags) of the member.
         tags: BTreeMap<String, String>,
     },
-    /// A member has received its tags after it came up: below feature level 2, or as the first leader.
+    /// A member has received its tags after it came up: a leader of an earlier release can omit them.
     #[non_exhaustive]
     MemberTags {
         /// Name of the node that reports the change.

@@ -192,8 +192,7 @@ pub trait Replicated: Restorable + Send + 'static {
     /// can differ, or to leave out parts of the state.
     ///
     /// In the variants of a flattened enum, serde does not distinguish hash sets from lists. So the
-    /// node ignores the order of both there. Below [feature level
-    /// 3](crate::guide::operations#upgrades), it ignores neither.
+    /// node ignores the order of both there.
     fn digest(&self) -> Option<u64> {
         None
     }
@@ -338,7 +337,7 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 /// A state that can be saved and restored.
 ///
 /// All types that implement `Serialize` and `Deserialize` are saved as JSON, or as MessagePack if
-/// JSON cannot restore them. MessagePack needs [feature level 2](crate::guide::operations#upgrades).
+/// JSON cannot restore them.
 /// These states need it:
 ///
 /// - Maps with tuples or structs as keys, NaN, or more than 127 levels of arrays and objects.

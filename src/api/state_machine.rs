@@ -231,8 +231,8 @@ pub trait StateMachine: Any + Send {
     }
 
     /// Called with the [tags](crate::Config::tags) of a member that has any, just before it is
-    /// reported as up. They last until it is down. If the member came up below feature level 2 or as
-    /// the first leader, the call follows later. The rules of
+    /// reported as up. They last until it is down. If a leader of an earlier release has omitted
+    /// them, the call follows later. The rules of
     /// [`on_liveness_change`](StateMachine::on_liveness_change) apply. Does nothing by default.
     fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
         let _ = (member, tags);
@@ -290,9 +290,6 @@ pub trait StateMachine: Any + Send {
     /// Like [`apply`](StateMachine::apply), it must be deterministic. `unix_time` is the time since
     /// 1970 at which the first node opened the export, with a resolution of one microsecond. So it
     /// differs between two restores of one backup.
-    ///
-    /// The call needs [feature level 3](crate::guide::operations#upgrades). It is omitted if
-    /// `max_feature_level` keeps the restored cluster at a lower level.
     ///
     /// A restart repeats the call, unless a snapshot or [`applied`](StateMachine::applied) covers
     /// its position. So a state machine with its own storage must store the effects together with

@@ -13,6 +13,7 @@ use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time, Writ
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::Membership;
+use crate::types::membership::versions::ClusterVersions;
 use crate::types::role::Role;
 
 use super::config::ClusterConfig;
@@ -116,10 +117,10 @@ impl Context {
             || own.is_some_and(|(since, own)| since == index && own.members == committed.members)
     }
 
-    /// Returns the feature level of the committed membership, or 0 if there is none.
-    pub fn feature_level(&self) -> u32 {
+    /// Returns the versions in the committed membership, if there is one.
+    pub fn committed_versions(&self) -> Option<ClusterVersions> {
         let committed = self.memberships().at(self.raft.commit_index());
-        committed.map_or(0, |(_, members)| members.versions.features)
+        committed.map(|(_, members)| members.versions)
     }
 
     /// Returns the term and index of the last entry in the log.

@@ -39,8 +39,8 @@
 //!
 //! A node that stops announces this to the leader, which reports it as down immediately. If the
 //! node still answers after `failure_timeout`, the announcement is ignored: it may have been
-//! forged. From feature level 3 on, the entry for a stop or a restart has a flag, because the next
-//! owner of a lock need not wait for such a member.
+//! forged. The entry for a stop or a restart has a flag, because the next owner of a lock
+//! need not wait for such a member.
 //!
 //! # Returning members
 //!
@@ -185,16 +185,13 @@ impl Detector {
         }
     }
 
-    /// Sends the tags of this node to its leader, unless they are agreed or cannot be.
+    /// Sends the tags of this node to its leader, unless they are agreed.
     pub fn send_tags(&mut self, cx: &mut Context, now: Time) {
-        if cx.config.tags.is_empty() || now < self.tags_due_at || cx.feature_level() == 1 {
+        if cx.config.tags.is_empty() || now < self.tags_due_at {
             return;
         }
         let has_tags = !self.liveness.table.tags(&cx.config.own.name).is_empty();
-        let can_decode = |leader: &NodeId| {
-            cx.peers.by_node_id(*leader).is_some_and(|it| it.versions.features.newest >= 2)
-        };
-        if let Some(leader) = cx.raft.leader().filter(can_decode)
+        if let Some(leader) = cx.raft.leader()
             && !(has_tags && self.fencing_token(cx).is_some())
         {
             self.tags_due_at = now.plus(TAGS_INTERVAL_US);
@@ -336,7 +333,6 @@ impl Detector {
             last_seq: leader.seq(),
             commit_index,
             may_propose,
-            reports_stops: cx.feature_level() >= 3,
             heartbeat_at: leader.heartbeat_at(),
         };
         assert!(view.members.len() == leader.progress().len(), "a follower is not a member");
@@ -349,7 +345,7 @@ impl Detector {
             cx.raft.send_heartbeats(&assessment.probes, now);
         }
         let mut entries = assessment.entries;
-        if may_propose && cx.feature_level() >= 2 {
+        if may_propose {
             let is_busy = |node_id| {
                 entries.iter().any(|(other, _)| *other == node_id)
                     || detector.has_proposed(node_id, commit_index)
@@ -392,13 +388,13 @@ fn known_tags(cx: &Context, instance: NodeInstance) -> Option<&Tags> {
 
 /// Adds the tags to an entry. Returns `None` if it has to wait for them.
 fn with_tags(cx: &Context, entry: LivenessEntry) -> Option<InternalEntry> {
-    match entry.up && cx.feature_level() >= 2 {
+    match entry.up {
         true => Some(InternalEntry::of_liveness(entry, known_tags(cx, entry.instance)?)),
         false => Some(InternalEntry::Liveness(entry)),
     }
 }
 
-/// Returns the entries for the members that came up without their tags, below feature level 2.
+/// Returns the entries for the members that are up without their tags (`types::liveness`).
 fn lacking_tags(
     cx: &Context,
     table: &LivenessTable,
@@ -516,8 +512,6 @@ struct ClusterView<'a> {
     pub commit_index: Index,
     /// Whether the leader may append liveness entries.
     pub may_propose: bool,
-    /// Whether these entries may have the flag `has_stopped`, which needs feature level 3.
-    pub reports_stops: bool,
     /// When the leader sends the next heartbeats.
     pub heartbeat_at: Time,
 }
@@ -795,7 +789,7 @@ impl AssessmentInput<'_> {
             agreed.down_entry(member.up_since, self.timeout_us, self.now)
         });
         let down = (node_id, entry);
-        let stopped = (node_id, LivenessEntry { has_stopped: self.view.reports_stops, ..entry });
+        let stopped = (node_id, LivenessEntry { has_stopped: true, ..entry });
         if is_stopping {
             let is_reported = agreed.is_some_and(|agreed| !agreed.up);
             assessment.entries.extend(Some(stopped).filter(|_| may_propose && !is_reported));
@@ -878,7 +872,6 @@ mod tests {
             up_since: None,
         };
         let view = ClusterView {
-            reports_stops: true,
             members: vec![member],
             acked: vec![(NodeId(1), u64::MAX), (NodeId(3), 2)],
             majority: 2,
@@ -926,7 +919,6 @@ mod tests {
                     up_since: None,
                 };
                 let view = ClusterView {
-                    reports_stops: true,
                     members: vec![member],
                     acked: vec![(NodeId(1), u64::MAX), (NodeId(3), u64::MAX)],
                     majority: 2,

@@ -18,8 +18,8 @@
 //! session then skips every copy of the command, and accepts the next one. A reply of the leader
 //! would not be final, because another leader may accept a copy.
 //!
-//! Commands of feature level 1 are never refused. They have no order, so a refusal could overtake
-//! earlier commands, and end them.
+//! A command without a position is never refused, because the refusal could overtake earlier
+//! commands, and end them. A follower of the previous release sends these until the level has risen.
 //!
 //! # The backlog
 //!

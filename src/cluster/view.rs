@@ -59,7 +59,13 @@ impl Cluster {
 
     /// Returns the feature level of the committed membership, or 0 if there is none.
     pub fn feature_level(&self) -> u32 {
-        self.cx.feature_level()
+        self.cx.committed_versions().map_or(0, |versions| versions.features)
+    }
+
+    /// Returns whether the committed feature level allows the operations of this build. The level
+    /// never decreases, so this also holds for all entries that are proposed from now on.
+    pub fn accepts_operations(&self) -> bool {
+        self.cx.committed_versions().is_some_and(|versions| !versions.is_outdated())
     }
 
     pub fn peers(&self) -> &[Peer] {

@@ -71,7 +71,6 @@ impl PendingSnapshot {
     ) -> Result<PendingSnapshot, BoxError> {
         let SnapshotRequest { at, members, liveness, is_complete } = request;
         assert_eq!(replica.applied(), at.0, "the snapshot would have a wrong index");
-        let feature_level = members.1.versions.features;
         let mut draft = SnapshotDraft::new(at, members, liveness);
         replica.on_snapshot();
         draft.set_state(replica.encode());
@@ -82,7 +81,7 @@ impl PendingSnapshot {
             draft.set_incomplete();
             return Ok(PendingSnapshot { draft, view: None });
         }
-        Ok(PendingSnapshot { view: replica.state_view(feature_level)?, draft })
+        Ok(PendingSnapshot { view: replica.state_view()?, draft })
     }
 
     /// Writes the snapshot to the sink that `create` returns. `create` receives index and term of

@@ -1,5 +1,5 @@
 //! Remote clients: the last command that was applied for each of them, and the replies that it may
-//! still need (thesis §6.3). Used from feature level 3 on.
+//! still need (thesis §6.3).
 //!
 //! The id of such a command contains its client and a sequence number (`CommandNumber`). A client
 //! sends its commands in order, and repeats the unanswered ones in order at another node. So a
@@ -22,9 +22,6 @@ use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::reply_encoding::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply, ReplyLimits};
-
-/// The first feature level at which generated ids are kept here, and not in `RequestIds`.
-pub(super) const CLIENTS_LEVEL: u32 = 3;
 
 /// The remembered clients.
 #[derive(Debug)]

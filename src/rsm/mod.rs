@@ -16,8 +16,8 @@
 //! the committed entry is applied, and depends on nothing but the log. All nodes that applied the
 //! same log therefore have the same `AgreedState`, and a new leader needs no data from the old one.
 //!
-//! A remote client can change its node, so it generates an id for each command that has none. From
-//! feature level 3 on, these ids have their own table (`clients`), and displace no ids of users.
+//! A remote client can change its node, so it generates an id for each command that has none. These
+//! ids have their own table (`clients`), and displace no ids of users.
 //!
 //! # Expiry
 //!
@@ -66,10 +66,12 @@
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
 //! - `watches` keeps the queries that wait for a change, and `tick_requests` the time that the state
 //!   machine waits for.
+//! - `legacy` has the rules for the entries of old logs.
 
 mod clients;
 mod comparison;
 mod corrupt_snapshot;
+mod legacy;
 mod limits;
 mod machine_digest;
 mod record_queue;
@@ -105,14 +107,13 @@ use crate::api::status::Liveness;
 use crate::api::watch::Watch;
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
-use crate::types::encoding::state::at_feature_level;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::limit::Limit;
 use crate::types::liveness::LivenessChange;
-use crate::types::membership::versions::FEATURE_LEVEL;
+use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 use crate::types::operation::{Command, DigestReport, Operation};
 
-use self::clients::{CLIENTS_LEVEL, Clients, NumberCheck};
+use self::clients::{Clients, NumberCheck};
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
 use self::tick_requests::TickRequests;
@@ -168,8 +169,7 @@ pub(crate) enum SessionOutcome {
 /// them, so they stay with this state, also on another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StateFaults {
-    /// The number of the last client entry that the state machine could not decode, or 0. Unlike an
-    /// index, this number fits into the snapshots of feature level 1.
+    /// The number of the last client entry that the state machine could not decode, or 0.
     pub(crate) skipped_until: u64,
     /// The comparison in which this state differed from the majority, until one finds it equal.
     pub(crate) diverged_at: Option<Index>,
@@ -306,6 +306,7 @@ impl AgreedState {
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
         let entry = entry.with_program_version(self.program_version);
+        let entry = entry.with_validation(legacy::validates_commands(feature_level));
         self.newest = Some(entry.with_feature_level(feature_level));
     }
 
@@ -313,7 +314,7 @@ impl AgreedState {
     #[inline(always)]
     fn check_id<'a>(&mut self, command: &Command<'a>, feature_level: u32) -> IdCheck<'a> {
         let Some(id) = command.id else { return IdCheck::New(CommandKey::None) };
-        if feature_level >= CLIENTS_LEVEL
+        if legacy::has_client_table(feature_level)
             && let Some(number) = CommandNumber::parse(id)
         {
             return self.check_number(id, number, command.since);
@@ -357,7 +358,7 @@ impl AgreedState {
     fn cache_reply(
         &mut self,
         key: CommandKey<'_>,
-        has_since: bool,
+        may_use_spare_room: bool,
         output: Option<&Output>,
     ) -> CachedReply {
         let cached = CachedReply {
@@ -367,7 +368,9 @@ impl AgreedState {
         };
         match key {
             CommandKey::None => {}
-            CommandKey::Id(id) => self.ids.remember(id, cached, has_since, &mut self.values),
+            CommandKey::Id(id) => {
+                self.ids.remember(id, cached, may_use_spare_room, &mut self.values)
+            }
             CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),
         }
         cached
@@ -411,7 +414,7 @@ impl ReplicatedState {
     ) -> ReplicatedState {
         ReplicatedState {
             state: AgreedState::new(limits),
-            feature_level: 1,
+            feature_level: MIN_FEATURE_LEVEL,
             node_name: node_name.to_string(),
             own_instance,
             own_sessions: VecDeque::new(),
@@ -791,7 +794,8 @@ impl ReplicatedState {
             return;
         }
         self.call_commit_hooks();
-        let cached = self.state.cache_reply(key, command.since.is_some(), output.as_ref());
+        let may_use_spare_room = legacy::may_use_spare_room(command);
+        let cached = self.state.cache_reply(key, may_use_spare_room, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
             outcomes.push(replied(reply(cached.index.get(), cached.term, output)));
@@ -896,27 +900,29 @@ impl ReplicatedState {
     /// Fails if the state machine returns an error, or if it has its own persistent storage and is
     /// still ahead of the replicated state after a restart. A node that restored such a snapshot
     /// would apply the additional entries twice.
-    pub fn state_view(&self, feature_level: u32) -> Result<Option<StateView>, BoxError> {
+    pub fn state_view(&self) -> Result<Option<StateView>, BoxError> {
         let Some(machine) = &self.state_machine else { return Ok(None) };
         self.check_machine_index()?;
         let _call = self.callback_monitor.enter(Callback::Snapshot, self.state.applied.0);
-        let view = at_feature_level(feature_level, || machine.state_view())?;
-        Ok(Some(Box::new(move |out| at_feature_level(feature_level, || view(out)))))
+        machine.state_view().map(Some)
     }
 
     /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
-    /// state machine, or if it is ahead of the replicated state.
+    /// state machine, if it is ahead of the replicated state, or if the other nodes hash differently.
     pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
+        if !legacy::has_current_digests(self.feature_level) {
+            return Ok(None);
+        }
         let machine = self.state_machine.as_ref().filter(|_| self.check_machine_index().is_ok());
         let Some(machine) = machine else { return Ok(None) };
         let call = self.callback_monitor.enter(Callback::Digest, self.state.applied.0);
-        if let Some(digest) = at_feature_level(self.feature_level, || machine.digest()) {
+        if let Some(digest) = machine.digest() {
             return Ok(Some(MachineDigest::Ready(digest)));
         }
         drop(call);
         // The view may be a read transaction that sees only the stored state.
         self.persist()?;
-        Ok(self.state_view(FEATURE_LEVEL)?.map(MachineDigest::OfView))
+        Ok(self.state_view()?.map(MachineDigest::OfView))
     }
 
     /// Records that a snapshot of the current state has started, or was restored.

@@ -2,12 +2,12 @@
 //!
 //! The newest `max_ids` ids are remembered. A later command with the same id receives the reply to
 //! the first one, and does not make the id newer. Commands without an id do not count, so they never
-//! displace an id that a client may still repeat. From feature level 3 on, neither do the ids that
-//! remote clients generate (`clients`).
+//! displace an id that a client may still repeat. Neither do the ids that remote clients generate
+//! (`clients`).
 //!
-//! A command needs time to reach the log, and its id may be forgotten meanwhile. So from feature
-//! level 2 on, the table has spare room for half as many ids again. A command is refused if the ids
-//! that were added since it was sent fill this room (`is_late`).
+//! A command needs time to reach the log, and its id may be forgotten meanwhile. So the table has
+//! spare room for half as many ids again. A command is refused if the ids that were added since it
+//! was sent fill this room (`is_late`).
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -89,7 +89,7 @@ impl RequestIds {
         self.max_ids.div_ceil(2)
     }
 
-    /// Returns whether the table uses its spare room, which feature level 1 does not allow.
+    /// Returns whether the table uses its spare room.
     pub fn uses_spare_room(&self) -> bool {
         self.records.len() > self.max_ids
     }

@@ -8,10 +8,9 @@
 //!   skipped     skipped  new    skipped  new
 //! ```
 //!
-//! Each command is applied once. From feature level 2 on, it is refused until its predecessor is
-//! applied or has ended, and is skipped after a later command. Commands of level 1 may be applied in
-//! any order. The replies are kept in a ring buffer that starts at the floor, so finding and adding
-//! a reply takes constant time.
+//! Each command is applied once. It is refused until its predecessor is applied or has ended, and is
+//! skipped after a later command. The replies are kept in a ring buffer that starts at the floor, so
+//! finding and adding a reply takes constant time.
 //!
 //! The number of sessions, the length of each ring buffer and the total length of all ring buffers
 //! are limited. Each session may always use an equal share of the total.
@@ -23,6 +22,7 @@ use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 use crate::types::operation::Command;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::legacy;
 use super::reply_encoding::{put_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply, ReplyLimits};
@@ -158,7 +158,7 @@ impl Sessions {
         }
         let offset = offset as usize;
         if let Some(reply) = session.replies.get(offset) {
-            let is_late = reply.is_some() || command.step.is_some();
+            let is_late = reply.is_some() || !legacy::is_unordered(command);
             return if is_late { SeqCheck::Duplicate } else { SeqCheck::New };
         }
         // The last slot belongs to the newest command that was applied.

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use crate::api::error::BoxError;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::Index;
-use crate::types::membership::versions::FEATURE_LEVEL;
 
 use super::request_ids::{RequestIds, read_record};
 use super::sessions::Sessions;
@@ -40,7 +39,7 @@ impl ReplicatedState {
     /// Returns a snapshot of the current state, followed by that of the state machine.
     pub fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
         let mut bytes = self.encode().concat();
-        if let Some(view) = self.state_view(FEATURE_LEVEL)? {
+        if let Some(view) = self.state_view()? {
             view(&mut bytes)?;
         }
         Ok(bytes)

@@ -76,7 +76,7 @@ impl fmt::Display for Export {
 /// ([`on_cluster_restore`](crate::StateMachine::on_cluster_restore)).
 ///
 /// The new cluster starts at the highest [feature level](crate::guide::operations#upgrades) of its
-/// first node. If nodes of an earlier release must join, set `max_feature_level` before this node
+/// first node. If nodes of the previous release must join, set `max_feature_level` before this node
 /// opens the directory.
 ///
 /// New [fencing tokens](crate::guide::failure_detector) can be smaller than the last ones of the

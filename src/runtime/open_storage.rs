@@ -16,7 +16,7 @@ use crate::storage::detach::{self, Restore};
 use crate::storage::{self, OsFiles, StorageError, Wal};
 use crate::types::ids::NodeId;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::FEATURE_LEVEL;
+use crate::types::membership::versions::{FEATURE_LEVEL, level_limit};
 
 use super::os_random::random_nonzero;
 
@@ -45,7 +45,7 @@ pub(super) fn open(
     let unix_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let restore = Restore {
         unix_time_us: unix_time.as_micros().try_into().unwrap_or(u64::MAX),
-        feature_level: settings.max_feature_level.unwrap_or(u32::MAX).min(FEATURE_LEVEL),
+        feature_level: level_limit(settings.max_feature_level).min(FEATURE_LEVEL),
     };
     if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?], restore)? {
         let text = format_args!("created a new cluster from the export in {}", dir.display());

@@ -11,8 +11,8 @@ use crate::types::ids::Index;
 const RESET: &str =
     "restart this node with an empty directory, without the state machine's own storage";
 const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
-     snapshots, for example because they list a hash table, or have a `HashSet` in a flattened \
-     enum below feature level 3. For the latter, use `BTreeMap` and `BTreeSet`, or implement `digest`";
+     snapshots, for example because they list a hash table. For the latter, use `BTreeMap` and \
+     `BTreeSet`, or implement `digest`";
 
 /// Logs each fault once.
 pub(super) struct StateWarnings<'a> {

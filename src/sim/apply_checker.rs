@@ -24,7 +24,6 @@ use crate::sim::checker::{Property, PropertyResult, broken, ensure};
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
-use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::operation::{Command, Operation};
 
@@ -79,13 +78,11 @@ pub(super) struct ApplyHistory {
     commands: BTreeSet<(Index, u64)>,
     /// Ids of the committed commands.
     ids: BTreeSet<String>,
-    /// The sequence number and the index of the last command of each remembered remote client, from
-    /// feature level 3 on.
+    /// The sequence number and the index of the last command of each remembered remote client.
     clients: BTreeMap<u64, (u64, usize)>,
     max_clients: usize,
     /// The index of the newest command of all forgotten clients.
     forgotten_until: usize,
-    feature_level: u32,
     /// Floor of each session: the lowest sequence number for which its client still waits.
     floors: BTreeMap<Index, u64>,
     /// The live sessions, each with its node instance and the last client entry that used it.
@@ -140,9 +137,6 @@ impl ApplyHistory {
     pub(super) fn committed(&mut self, entries: &[(LogEntry, Term)], session_span: u64) {
         for (entry, _) in entries.iter().skip(self.processed) {
             self.processed += 1;
-            if let Payload::Internal(InternalEntry::Members(members)) = &entry.payload {
-                self.feature_level = members.versions.features;
-            }
             let Payload::Client(bytes) = &entry.payload else { continue };
             self.sessions.retain(|_, (_, used)| self.client_entries - *used <= session_span);
             self.client_entries += 1;
@@ -173,10 +167,10 @@ impl ApplyHistory {
         }
     }
 
-    /// Returns whether an id is new. From feature level 3 on, a generated id must also follow the
+    /// Returns whether an id is new. A generated id must also follow the
     /// last one of its client, or be sent after the last commands of all forgotten clients.
     fn add_id(&mut self, id: &str, since: Option<Index>) -> bool {
-        let number = CommandNumber::parse(id).filter(|_| self.feature_level >= 3);
+        let number = CommandNumber::parse(id);
         let follows = |number: CommandNumber| match self.clients.get(&number.client) {
             Some((last, _)) => number.seq > *last,
             None => since.is_none_or(|since| since.0 as usize >= self.forgotten_until),
@@ -194,7 +188,7 @@ impl ApplyHistory {
     }
 
     /// Returns whether a command follows its predecessor, unless that is below the floor, and no
-    /// later command. Commands of feature level 1 are always in their turn.
+    /// later command. Commands without a position are always in their turn.
     fn is_in_turn(&self, command: &Command<'_>, floor: u64) -> bool {
         let session = command.session;
         let has_any_from = |seq| self.commands.range((session, seq)..=(session, u64::MAX)).next();

@@ -390,18 +390,16 @@ impl SimClients {
         open_request(OperationKind::ConfChange, format!("{request:?}"), None, None)
     }
 
-    /// Records that a request was sent, and returns its ticket. `keeps_order` is whether the cluster
-    /// has the feature level for the order of calls.
+    /// Records that a request was sent, and returns its ticket.
     pub(super) fn on_sent(
         &mut self,
         request: OpenRequest,
         run @ (node, _): NodeRun,
-        keeps_order: bool,
         now: u64,
     ) -> u64 {
         self.request_count += 1;
         let is_ordered = request.kind == OperationKind::Command && request.id.is_none();
-        if keeps_order && (is_ordered || request.is_after_commands) {
+        if is_ordered || request.is_after_commands {
             let command = is_ordered.then(|| request.json.clone());
             self.call_order.on_sent(self.request_count, run, command);
         }

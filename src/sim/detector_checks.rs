@@ -81,8 +81,7 @@ fn all_agree(world: &SimWorld) -> bool {
         match node_index.and_then(|node_index| world.cluster(node_index)) {
             Some(node) => {
                 liveness.is_some_and(|known| known.up && known.instance == node.raft().me())
-                    && (cluster.feature_level() < 2
-                        || *cluster.liveness().tags(&member.name) == node.config().tags)
+                    && *cluster.liveness().tags(&member.name) == node.config().tags
             }
             None => liveness.is_none_or(|known| !known.up),
         }

@@ -153,11 +153,21 @@ impl<N: Network> EngineCluster<N> {
     /// Restarts a node, with its log or with an empty one.
     #[cfg(any(test, fuzzing))]
     pub(crate) fn restart(&mut self, node: usize, keeps_log: bool) {
+        self.restart_with(node, |saved| keeps_log.then_some(saved));
+    }
+
+    /// Restarts a node with the state that `change` makes of its saved one.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn restart_with(
+        &mut self,
+        node: usize,
+        change: impl FnOnce(PersistedState) -> Option<PersistedState>,
+    ) {
         let size = self.nodes.len();
         let mut output = EngineOutput::default();
         let saved = self.nodes.remove(node).stop(&RequestError::Stopped, &mut output);
         self.take_results(&mut output);
-        let engine = self.engine(node, size, keeps_log.then_some(saved));
+        let engine = self.engine(node, size, change(saved));
         self.nodes.insert(node, engine);
     }
 

@@ -173,8 +173,6 @@ pub(super) struct SimHost<'a> {
     /// The highest index of which the node knows that it is committed.
     pub(super) commit_index: u64,
     pub(super) time: Time,
-    /// Whether its pongs are those of release 0.1.0.
-    pub(super) is_old: bool,
     pub(super) is_busy: bool,
     pub(super) calls: &'a mut BTreeMap<u64, StartedCall>,
     pub(super) last_ticket: &'a mut u64,
@@ -211,7 +209,7 @@ impl Host for SimHost<'_> {
             term: status.term().0,
             commit_index: self.commit_index,
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
-            details: (!self.is_old).then(|| Details {
+            details: Some(Details {
                 feature_level: status.versions().map_or(0, |versions| versions.features),
                 cluster: status.cluster_id(),
                 is_restored: false,

@@ -12,6 +12,7 @@ use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
 use crate::rsm::ReplyLimits;
 use crate::types::keyring::Keyring;
+use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 
 use super::SimRng;
 
@@ -115,19 +116,9 @@ impl Scenario {
         (matches!(self.load, Load::Cells) && self.seed % 10 == 8).then_some(300_000)
     }
 
-    /// Returns whether a node speaks only the oldest protocol version after this number of starts,
-    /// as during an upgrade and a rollback.
-    pub(super) fn has_old_protocol(&self, node_index: usize, starts: u64) -> bool {
-        self.seed % 4 == 3 && (self.seed / 4 + node_index as u64 + starts).is_multiple_of(2)
-    }
-
     /// Returns the feature level to which each node limits the cluster until its first restart.
     pub(super) fn first_level_limit(&self) -> Option<u32> {
-        match self.seed % 16 {
-            15 => Some(1),
-            7 => Some(2),
-            _ => None,
-        }
+        (self.seed % 8 == 7).then_some(MIN_FEATURE_LEVEL)
     }
 
     /// Returns how many of the clients are remote ones.

@@ -26,7 +26,7 @@ use crate::raft::{HardState, PersistedState};
 use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
 use crate::types::encoding::snapshot::{self, SnapshotDraft};
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
-use crate::types::internal_entry::{InternalEntry, RESTORE_LEVEL};
+use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::ClusterVersions;
@@ -98,7 +98,7 @@ pub(crate) fn detach(
 }
 
 /// Raises the feature level of a cluster that `detach` has just created, and appends the entry that
-/// notifies the state machines of the restore. There is no such entry below `RESTORE_LEVEL`.
+/// notifies the state machines of the restore.
 pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
     let mut members = state.members().expect("a detached state has a member").1.clone();
     let term = state.log.last_term();
@@ -109,9 +109,8 @@ pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
         members.versions = members.versions.raised(highest);
         append(InternalEntry::Members(Box::new(members.clone())));
     }
-    if members.versions.features >= RESTORE_LEVEL {
-        append(InternalEntry::Restored(restore.unix_time_us));
-    }
+    assert!(!members.versions.is_outdated(), "a restore with {:?}", members.versions);
+    append(InternalEntry::Restored(restore.unix_time_us));
 }
 
 /// Returns the last index of the old cluster if `detach` has created this node, and the node has

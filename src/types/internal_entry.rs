@@ -7,9 +7,6 @@ use crate::types::conf_state::ConfState;
 use crate::types::liveness::{LivenessEntry, LivenessUpdate, Tags, tag_bytes};
 use crate::types::membership::Membership;
 
-/// The feature level from which a log may contain `InternalEntry::Restored`.
-pub const RESTORE_LEVEL: u32 = 3;
-
 /// An entry that the protocol itself writes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum InternalEntry {
@@ -20,12 +17,12 @@ pub enum InternalEntry {
     /// A member went up or down (`liveness`). If the failure detector is enabled, a leader starts
     /// its term with such an entry for itself.
     Liveness(LivenessEntry),
-    /// A member went up, and has tags. It needs feature level 2.
+    /// A member went up, and has tags.
     Tagged(Box<(LivenessEntry, Tags)>),
     /// The cluster time in microseconds (`engine::ticks`).
     Tick(u64),
     /// The cluster was restored from an export at this Unix time, in microseconds
-    /// (`storage::detach`). It needs `RESTORE_LEVEL`.
+    /// (`storage::detach`).
     Restored(u64),
 }
 

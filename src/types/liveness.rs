@@ -17,8 +17,8 @@
 //! A change *follows a stop* if the instance that was up before has certainly ended, and is not just
 //! silent: it has announced its stop, or another instance has opened its log.
 //!
-//! An `Up` entry can contain the tags of its member, which last until the member is down. Below
-//! feature level 2 it has none. A second `Up` entry then adds them, and keeps the fencing token.
+//! An `Up` entry can contain the tags of its member, which last until the member is down. If an
+//! entry of an earlier release lacks them, a second `Up` entry adds them, and keeps the fencing token.
 //!
 //! `detector` decides which entries the leader proposes. This module applies them, with the same
 //! result on all nodes.
@@ -51,7 +51,7 @@ pub struct LivenessEntry {
     pub up: bool,
     /// How often in a row the member went down soon after it had come up.
     pub relapses: u8,
-    /// Whether the instance is down because it has stopped or restarted. Needs feature level 3.
+    /// Whether the instance is down because it has stopped or restarted.
     pub has_stopped: bool,
 }
 

@@ -4,14 +4,7 @@
 //!
 //! ```text
 //! open     1 | node id, 8 bytes | boot id, 8 bytes
-//! command  2 | session | seq | seq - floor | value, to the end
-//!          3 | session | seq | seq - floor | length of id | id | value, to the end
 //! renew    4 | session | floor
-//! ```
-//!
-//! From feature level 2 on:
-//!
-//! ```text
 //! command  5 | session | seq | seq - floor | step | value, to the end
 //!         10 | like 5, but checked
 //!          6 | session | seq | seq - floor | step | since | length of id | id | value, to the end
@@ -19,6 +12,9 @@
 //! compare  8 | boot id, 8 bytes | number, 8 bytes
 //! digest   9 | index | node id | program version | voters | is voter | digest, 0 or 8 bytes
 //! ```
+//!
+//! Old logs also contain the kinds 2 and 3, which are 5 and 6 without `step` and `since`. They are
+//! only decoded, and `rsm::legacy` has their rules.
 //!
 //! The first byte is the kind. Numbers of 8 bytes are little endian, and all others are varints
 //! (`encoding::reader`). A command contains the difference between its sequence number and its
@@ -100,8 +96,8 @@ pub(crate) struct Command<'a> {
     pub seq: u64,
     /// All requests of the session with a lower sequence number have ended. At most `seq`.
     pub floor: u64,
-    /// From feature level 2 on, the command is not applied after a later one, or before the one at
-    /// this distance. 0 if no earlier command was pending.
+    /// The command is not applied after a later one, or before the one at this distance. 0 if no
+    /// earlier command was pending. `None` only in old logs.
     pub step: Option<u64>,
     /// The request id, if the client has set one.
     pub id: Option<&'a str>,
@@ -169,8 +165,7 @@ pub(crate) fn renew(session: Index, floor: u64) -> Bytes {
     Bytes::copy_from_slice(head.bytes())
 }
 
-/// Encodes the leader's refusal of a command: a renewal that raises the floor above it. All releases
-/// can apply it.
+/// Encodes the leader's refusal of a command: a renewal that raises the floor above it.
 pub(crate) fn refusal(session: Index, seq: u64) -> Bytes {
     renew(session, seq.saturating_add(1))
 }
@@ -203,9 +198,9 @@ pub(crate) fn digest(report: &DigestReport) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// The fields that a command has from feature level 2 on. See `Command`.
+/// The position of a command in its session and in the log. See `Command`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Level2 {
+pub(crate) struct Position {
     pub step: u64,
     pub since: Index,
 }
@@ -217,19 +212,16 @@ pub(crate) fn encode_command(
     session: Index,
     seq: u64,
     floor: u64,
-    level_2: Option<Level2>,
+    Position { step, since }: Position,
 ) -> Bytes {
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
     let id_bytes = Some(buf.id().len()).filter(|bytes| *bytes > 0);
-    let (kind, count) = match (id_bytes, level_2) {
-        (None, None) => (COMMAND, 3),
-        (Some(_), None) => (COMMAND_WITH_ID, 3),
-        (None, Some(_)) => (if buf.is_checked() { CHECKED } else { ORDERED }, 4),
-        (Some(_), Some(_)) => (if buf.is_checked() { CHECKED_AND_DATED } else { DATED }, 5),
+    let (kind, count) = match id_bytes {
+        None => (if buf.is_checked() { CHECKED } else { ORDERED }, 4),
+        Some(_) => (if buf.is_checked() { CHECKED_AND_DATED } else { DATED }, 5),
     };
-    let (step, since) = level_2.map_or((0, 0), |fields| (fields.step, fields.since.0));
-    let numbers = [session.0, seq, seq - floor, step, since];
+    let numbers = [session.0, seq, seq - floor, step, since.0];
     let mut head = OperationHeader::new(kind, &numbers[..count]);
     if let Some(id_bytes) = id_bytes {
         assert!(id_bytes <= MAX_ID_BYTES, "the request id has {id_bytes} bytes");
@@ -370,17 +362,16 @@ mod tests {
     }
 
     #[test]
-    fn operations_of_feature_level_2_have_the_documented_format() {
+    fn ordered_commands_and_comparisons_have_the_documented_format() {
         let mut checked = buf("7");
         checked.set_checked();
-        let encode = |buf: &CommandBuf, id: Option<&str>, since: Option<Index>| {
-            let level_2 = since.map(|since| Level2 { step: 1, since });
+        let encode = |buf: &CommandBuf, id: Option<&str>| {
             let mut copy =
                 id.map_or_else(|| buf.clone(), |id| CommandBuf::with_id(id, buf.value()));
             if buf.is_checked() {
                 copy.set_checked();
             }
-            encode_command(copy, Index(1), 2, 2, level_2)
+            encode_command(copy, Index(1), 2, 2, Position { step: 1, since: Index(9) })
         };
         let report = DigestReport {
             index: Index(4),
@@ -390,12 +381,11 @@ mod tests {
             is_voter: true,
             digest: Some(0x0102),
         };
-        let cases: [(Bytes, &[u8]); 8] = [
-            (encode(&checked, None, None), &[2, 1, 2, 0, b'7']),
-            (encode(&buf("7"), None, Some(Index(9))), &[5, 1, 2, 0, 1, b'7']),
-            (encode(&checked, None, Some(Index(9))), &[10, 1, 2, 0, 1, b'7']),
-            (encode(&buf("7"), Some("a"), Some(Index(9))), &[6, 1, 2, 0, 1, 9, 1, b'a', b'7']),
-            (encode(&checked, Some("a"), Some(Index(9))), &[7, 1, 2, 0, 1, 9, 1, b'a', b'7']),
+        let cases: [(Bytes, &[u8]); 7] = [
+            (encode(&buf("7"), None), &[5, 1, 2, 0, 1, b'7']),
+            (encode(&checked, None), &[10, 1, 2, 0, 1, b'7']),
+            (encode(&buf("7"), Some("a")), &[6, 1, 2, 0, 1, 9, 1, b'a', b'7']),
+            (encode(&checked, Some("a")), &[7, 1, 2, 0, 1, 9, 1, b'a', b'7']),
             (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
             (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
             (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
@@ -449,7 +439,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "floor 2 is above")]
     fn encoding_a_floor_above_the_sequence_number_panics() {
-        command(buf("7"), None, Index(1), 1, 2);
+        encode_command(buf("7"), Index(1), 1, 2, Position { step: 0, since: Index(0) });
     }
 
     /// Generates numbers whose varints have all possible lengths.

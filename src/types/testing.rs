@@ -10,7 +10,7 @@ use super::{
     ids::Index,
     membership::address::NodeAddress,
     operation::{
-        Level2, Operation, compare, decode_compare, digest, encode_command, open, renew,
+        Operation, Position, compare, decode_compare, digest, encode_command, open, renew,
         session_and_seq,
     },
 };
@@ -65,7 +65,7 @@ impl NodeAddress {
     }
 }
 
-/// Encodes a command for feature level 1.
+/// Encodes a command as in a log of feature level 1, where it has no position.
 #[cfg(any(test, fuzzing))]
 pub(crate) fn command(
     buf: CommandBuf,
@@ -74,8 +74,17 @@ pub(crate) fn command(
     seq: u64,
     floor: u64,
 ) -> Bytes {
-    let with_id = id.map(|id| CommandBuf::with_id(id, buf.value()));
-    encode_command(with_id.unwrap_or(buf), session, seq, floor, None)
+    use crate::types::encoding::reader::{put_bytes, put_varint};
+
+    let mut bytes = vec![if id.is_some() { 3 } else { 2 }];
+    for number in [session.0, seq, seq - floor] {
+        put_varint(&mut bytes, number);
+    }
+    if let Some(id) = id {
+        put_bytes(id.as_bytes(), &mut bytes);
+    }
+    bytes.extend_from_slice(buf.value());
+    bytes.into()
 }
 
 /// Panics if the bytes are a valid operation that has another encoding.
@@ -90,8 +99,11 @@ pub(crate) fn check_unique_encoding(bytes: &[u8]) {
             assert_eq!(session_and_seq, Some((found.session, found.seq)));
             let (buf, since) = (found.to_buf(bytes), found.since.unwrap_or_default());
             assert_eq!(found.id.map(str::as_bytes).unwrap_or_default(), &bytes[found.id_range]);
-            let level_2 = found.step.map(|step| Level2 { step, since });
-            encode_command(buf, found.session, found.seq, found.floor, level_2)
+            let (session, seq, floor) = (found.session, found.seq, found.floor);
+            match found.step {
+                Some(step) => encode_command(buf, session, seq, floor, Position { step, since }),
+                None => command(buf, found.id, session, seq, floor),
+            }
         }
         Some(Operation::Compare) => {
             let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");

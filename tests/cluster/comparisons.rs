@@ -1,7 +1,6 @@
 //! Comparisons find nodes with different states.
 
 use std::collections::{HashMap, HashSet};
-use std::time::Duration;
 
 use kontiki::{
     BoxError, Entry, Event, Fatal, Health, Replicated, Request, Role, StateMachine, prometheus,
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, ask, request_error, until, while_repeating};
+use crate::common::{Cluster, ClusterBuilder, ask, until, while_repeating};
 use crate::typed_checks::has_snapshot;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -144,15 +143,6 @@ fn equal_states_with_a_hash_set_in_a_flattened_enum_are_equal() {
     assert_eq!(compare(&cluster, 2)[0], [0, 1, 2]);
 }
 
-/// Nodes of an older release may take part, so the digest must be theirs.
-#[test]
-fn at_feature_level_2_the_error_names_the_flattened_enum() {
-    let keys = json!({"failure_timeout_ms": 2000, "max_feature_level": 2});
-    let cluster = start_projects(ClusterBuilder::voters(3).named("flat").keys(keys));
-    assert_eq!(compare(&cluster, 0)[1], [0, 1, 2]);
-    wait_for_error(&cluster.names[0], "flattened enum");
-}
-
 #[test]
 fn a_diverged_leader_hands_over_and_stays_unready_until_it_is_emptied() {
     let keys = json!({"failure_timeout_ms": 2000, "snapshot_every": 50});
@@ -246,12 +236,4 @@ fn nodes_without_a_state_machine_are_unchecked() {
     let cluster = ClusterBuilder::voters(1).start();
     ask(cluster.node(0), 1);
     assert_eq!(compare(&cluster, 0), [vec![], vec![], vec![0]]);
-}
-
-#[test]
-fn a_comparison_needs_feature_level_2() {
-    let cluster = start(ClusterBuilder::voters(1).keys(json!({"max_feature_level": 1})));
-    let request = Request::compare_states().within(Duration::from_millis(200));
-    let error = request_error(cluster.node(0), request);
-    assert!(error.to_string().contains("need feature level 2"), "{error}");
 }

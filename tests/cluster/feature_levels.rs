@@ -55,11 +55,11 @@ fn start(level: u32) -> Cluster {
 
 /// Sends five commands without waiting, and returns the replies of those that were not refused.
 fn replies(send: impl Fn(Needs) -> PendingReply<u64>) -> Vec<u64> {
-    let results = [3, 1, 3, 3, 2].map(|level| send(Needs { level })).map(PendingReply::wait);
+    let results = [4, 1, 4, 4, 3].map(|level| send(Needs { level })).map(PendingReply::wait);
     Vec::from_iter(results.into_iter().filter_map(|result| match result {
         Ok(count) => Some(count),
         Err(RequestError::Invalid { reason, .. }) => {
-            assert!(reason.contains("level 3, but the cluster has level 2"), "{reason}");
+            assert!(reason.contains("level 4, but the cluster has level 3"), "{reason}");
             None
         }
         Err(error) => panic!("{error}"),
@@ -80,10 +80,10 @@ fn all_replies(level: u32) -> Vec<u64> {
 
 #[test]
 fn commands_of_the_current_level_succeed_before_the_node_knows_this_level() {
-    assert_eq!(all_replies(3), Vec::from_iter(1..=15));
+    assert_eq!(all_replies(4), Vec::from_iter(1..=15));
 }
 
 #[test]
 fn commands_of_a_higher_level_are_refused() {
-    assert_eq!(all_replies(2), Vec::from_iter(1..=6));
+    assert_eq!(all_replies(3), Vec::from_iter(1..=6));
 }

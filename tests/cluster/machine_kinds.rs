@@ -67,8 +67,8 @@ fn assert_all_ready_with(cluster: &Cluster, sum: i64) {
 
 #[test]
 fn the_leader_refuses_a_lock_of_a_worker_and_applies_its_other_commands_in_order() {
-    // Nodes of an earlier release keep the cluster at level 2.
-    for (prefix, keys) in [("plain", json!({})), ("capped", json!({ "max_feature_level": 2 }))] {
+    // Nodes of the previous release keep the cluster at level 3.
+    for (prefix, keys) in [("plain", json!({})), ("capped", json!({ "max_feature_level": 3 }))] {
         let mut cluster = voters(prefix, keys, Sum::default);
         let worker = start_worker(&cluster, "locker", |it| it.state_machine(|_| sum_with_shared()));
         let (sum, shared) = (Client::<Sum>::new(&worker), SharedClient::new(&worker));

@@ -142,16 +142,16 @@ fn node_with_a_blocked_query_is_not_ready() {
     until("the node to be ready", || node.check_committed_entry().health().is_ready());
 }
 
-/// JSON has only text as keys, so feature level 1 can save only the empty state.
+/// `Some(None)` would be read back as `None`, so only the empty state can be saved.
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Pairs(BTreeMap<(u64, u64), u64>);
+struct Patches(BTreeMap<u64, Option<Option<u64>>>);
 
-impl Replicated for Pairs {
+impl Replicated for Patches {
     type Command = u64;
     type Reply = ();
 
-    fn apply(&mut self, number: u64, entry: &Entry) -> Result<(), Fatal> {
-        self.0.insert((number, number), entry.index);
+    fn apply(&mut self, number: u64, _: &Entry) -> Result<(), Fatal> {
+        self.0.insert(number, Some(None));
         Ok(())
     }
 }
@@ -159,9 +159,8 @@ impl Replicated for Pairs {
 /// If the state cannot be saved, the log grows. The metrics show this.
 #[test]
 fn metrics_show_that_the_state_cannot_be_saved() {
-    let config = single_node_config().state_machine(|_| Pairs::default());
-    let config =
-        config.with(json!({"snapshot_every": 10, "max_feature_level": 1})).expect("valid keys");
+    let config = single_node_config().state_machine(|_| Patches::default());
+    let config = config.with(json!({"snapshot_every": 10})).expect("valid keys");
     let node = start_node(&config, "single");
     assert_eq!(sum(&node, "kontiki_snapshot_failures_total"), 0.0);
     for n in 0..20 {
@@ -173,7 +172,7 @@ fn metrics_show_that_the_state_cannot_be_saved() {
 /// A node that skips a command stays ready, although its state may differ from the other nodes.
 #[test]
 fn metrics_count_commands_that_cannot_be_decoded() {
-    let node = start_node(&single_node_config().state_machine(|_| Pairs::default()), "single");
+    let node = start_node(&single_node_config().state_machine(|_| Patches::default()), "single");
     for command in [json!(1), json!("no number"), json!(2), json!(-1), json!(3)] {
         let is_valid = command.is_u64();
         assert_eq!(node.client_request(command).and_then(|it| it.wait()).is_ok(), is_valid);

@@ -61,10 +61,10 @@ fn calls(node: &RaftNode) -> Vec<Call> {
     Client::<Calls>::new(node).query(|calls| calls.0.clone()).wait().expect("an answer")
 }
 
-/// Returns a stopped cluster that has committed one command at feature level 1.
+/// Returns a stopped cluster that has committed one command at feature level 3.
 fn old_cluster() -> Cluster {
     let machine = |_: &str| Combined::<Calls, LastRestore>::new(Calls::default());
-    let builder = ClusterBuilder::voters(2).durable().keys(json!({ "max_feature_level": 1 }));
+    let builder = ClusterBuilder::voters(2).durable().keys(json!({ "max_feature_level": 3 }));
     let mut cluster = builder.configure(move |config| config.state_machine(machine)).start();
     ask(cluster.node(0), json!(null));
     (0..2).for_each(|node| cluster.drop_node(node));
@@ -83,16 +83,15 @@ fn restored_config(cluster: &Cluster, name: &str, level: u32) -> Config {
 fn all_nodes_receive_the_time_of_the_restore_before_the_first_command() {
     let cluster = old_cluster();
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
-    for name in ["first", "second"] {
-        let config = restored_config(&cluster, name, 3);
+    for (name, limit, level) in [("first", 4, 4), ("second", 2, 3)] {
+        let config = restored_config(&cluster, name, limit);
         let before = now();
         let node = start_node(&config, &cluster.names[0]);
         ask(&node, json!(null));
         let time = Client::<LastRestore>::new(&node).query(|last| last.0).wait().expect("answer");
         let time = time.expect("the restore activates the extension");
         assert!((before..now()).contains(&time), "{time:?}");
-        let expected =
-            [Call::Command { level: 1 }, Call::Restore(time), Call::Command { level: 3 }];
+        let expected = [Call::Command { level: 3 }, Call::Restore(time), Call::Command { level }];
         assert_eq!(calls(&node), expected);
 
         drop(node);
@@ -100,14 +99,6 @@ fn all_nodes_receive_the_time_of_the_restore_before_the_first_command() {
         ask(&nodes[0], Request::add_member(&cluster.names[1], cluster.address_of(1)));
         nodes.iter().for_each(|node| assert_eq!(calls(node), expected));
     }
-}
-
-#[test]
-fn a_restore_below_feature_level_3_causes_no_call() {
-    let cluster = old_cluster();
-    let node = start_node(&restored_config(&cluster, "copy", 2), &cluster.names[0]);
-    ask(&node, json!(null));
-    assert_eq!(calls(&node), [Call::Command { level: 1 }, Call::Command { level: 2 }]);
 }
 
 /// The storage of a state machine, which outlasts its node.

@@ -122,7 +122,7 @@ impl Extension for Alarm {
 
 #[test]
 fn a_state_machine_requests_ticks_without_tick_ms() {
-    for (voters, level) in [(1, 1), (3, 3)] {
+    for (voters, level) in [(1, 3), (3, 4)] {
         let started = Instant::now();
         let machine = |_: &str| Combined::<Ticks, Alarm>::new(Ticks::default());
         let cluster = ClusterBuilder::voters(voters).keys(json!({ "max_feature_level": level }));

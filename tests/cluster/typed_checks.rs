@@ -157,21 +157,15 @@ impl<const MAX: u32> Replicated for Interpreter<MAX> {
 }
 
 #[test]
-fn a_validator_refuses_commands_and_from_feature_level_3_on_stops_the_node() {
-    for level in [2, 3] {
-        let keys = json!({"max_feature_level": level});
-        let mut cluster = start(&format!("level{level}"), 1, keys, Interpreter::<2>::default);
-        assert!(invalid(cluster.node(0).client_request(3)).contains("too new"));
-        ask(cluster.node(0), 2);
-        let config = cluster.configs[0].clone();
-        cluster.configs[0] = config.state_machine(|_| Interpreter::<1>::default());
-        cluster.drop_node(0);
-        cluster.restart(0);
-        match level {
-            2 => assert_eq!(state(cluster.node(0)), json!(1)),
-            _ => assert!(failure_of(&cluster, 0).contains("too new")),
-        }
-    }
+fn a_validator_refuses_commands_and_stops_the_node_at_one_in_the_log() {
+    let mut cluster = start("validator", 1, json!({}), Interpreter::<2>::default);
+    assert!(invalid(cluster.node(0).client_request(3)).contains("too new"));
+    ask(cluster.node(0), 2);
+    let config = cluster.configs[0].clone();
+    cluster.configs[0] = config.state_machine(|_| Interpreter::<1>::default());
+    cluster.drop_node(0);
+    cluster.restart(0);
+    assert!(failure_of(&cluster, 0).contains("too new"));
 }
 
 #[test]
@@ -184,11 +178,31 @@ fn garbage_is_refused_before_it_is_sent() {
     assert!(cluster.status_of(0).entry.is_none());
 }
 
-/// Below feature level 2, the log has the commands of a release that did not check them.
+/// A state machine without types. Its node checks no command, so other versions may skip them.
+struct Untyped(History<WithDelete>);
+
+fn untyped() -> Untyped {
+    Untyped(history())
+}
+
+impl StateMachine for Untyped {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        StateMachine::apply(&mut self.0, entry)
+    }
+    fn query(&self, query: &Value) -> Value {
+        StateMachine::query(&self.0, query)
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        StateMachine::snapshot(&self.0)
+    }
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        StateMachine::restore(&mut self.0, snapshot)
+    }
+}
+
 #[test]
 fn a_skipped_command_is_remembered_until_the_operator_accepts_it() {
-    let keys = json!({"max_feature_level": 1, "snapshot_every": 10});
-    let mut cluster = start("skips", 1, keys, history::<WithDelete>);
+    let mut cluster = start("skips", 1, json!({"snapshot_every": 10}), untyped);
     ask(cluster.node(0), "Delete");
     install::<First>(&mut cluster, 0);
     let number = skipped_until(&cluster, 0);
@@ -210,6 +224,8 @@ fn a_skipped_command_is_remembered_until_the_operator_accepts_it() {
     restart_with(&mut cluster, 0, json!({ "accept_skipped_until": number }));
     until("the node to be ready", || cluster.status_of(0).has_rejoined());
 
+    cluster.configs[0] = cluster.configs[0].clone().state_machine(|_| untyped());
+    restart_with(&mut cluster, 0, json!({}));
     ask(cluster.node(0), "Delete");
     install::<First>(&mut cluster, 0);
     assert!(skipped_until(&cluster, 0) > number, "a later command is not accepted");
@@ -217,15 +233,14 @@ fn a_skipped_command_is_remembered_until_the_operator_accepts_it() {
 
 #[test]
 fn a_leader_that_has_skipped_a_command_hands_over() {
-    let mut cluster = start("leads", 3, json!({"max_feature_level": 1}), history::<WithDelete>);
+    let mut cluster = start("leads", 3, json!({}), untyped);
+    cluster.commit_everywhere(1, json!("Delete"));
     install::<First>(&mut cluster, 0);
-    cluster.wait_voter(0);
+    skipped_until(&cluster, 0);
     until("node 0 to lead", || {
         let transfer = cluster.node(0).client_request(Request::transfer_leadership("leads0"));
         transfer.and_then(|pending| pending.wait()).is_ok()
     });
-    ask(cluster.node(1), "Delete");
-    skipped_until(&cluster, 0);
     cluster.wait_leader_among(1..3);
 }
 
@@ -266,7 +281,7 @@ fn a_skip_of_a_state_machine_on_disk_is_remembered() {
         cluster.configs[0] = cluster.configs[0].clone().state_machine(machine);
         cluster.restart(0);
     }
-    let mut cluster = start("stored", 1, json!({"max_feature_level": 1}), history::<WithDelete>);
+    let mut cluster = start("stored", 1, json!({}), untyped);
     ask(cluster.node(0), "Delete");
     ask(cluster.node(0), json!({"Set": {"key": "a"}}));
     let index = Arc::default();
@@ -355,17 +370,6 @@ fn a_map_with_tuples_as_keys_is_saved_and_restored() {
     restart_with(&mut cluster, 0, json!({}));
     let map = Client::<Grid>::new(cluster.node(0)).query(|grid| grid.0.clone()).wait();
     assert_eq!(map, Ok((0..30).map(|number| ((number, number + 1), number)).collect()));
-}
-
-/// An older release may still have to restore the snapshot.
-#[test]
-fn feature_level_1_saves_only_json() {
-    let keys = json!({"snapshot_every": 10, "max_feature_level": 1});
-    let cluster = start("oldgrid", 1, keys, Grid::default);
-    (0..30).for_each(|number| drop(ask(cluster.node(0), number)));
-    let reason = snapshot_failure(&cluster);
-    assert!(reason.contains("key must be a string") && reason.contains("level 2"), "{reason}");
-    assert!(cluster.status_of(0).has_rejoined(), "the rolling upgrade must continue");
 }
 
 #[derive(Default, Serialize, Deserialize)]

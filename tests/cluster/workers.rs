@@ -204,34 +204,6 @@ fn voters_have_the_tags_in_the_file() {
 }
 
 #[test]
-fn tags_follow_with_the_same_fencing_token_at_feature_level_2() {
-    let mut cluster = tagged_voters(json!({ "max_feature_level": 1 })).durable().start();
-    crate::detector::all_up(&cluster);
-    cluster.drop_node(2);
-    wait_down(&cluster, "node2");
-    let raised = cluster.configs[2].clone().with(json!({ "max_feature_level": 2 }));
-    cluster.configs[2] = raised.expect("a valid level");
-    cluster.restart(2);
-    crate::detector::all_up(&cluster);
-    assert!(cluster.status_of(0).members.iter().all(|member| member.tags.is_empty()));
-    let tokens = |cluster: &Cluster| [0, 1, 2].map(|at| cluster.status_of(at).fencing_token);
-    let (before, events) = (tokens(&cluster), cluster.configs[0].events());
-
-    // The limit of the leader counts.
-    ask(cluster.node(0), Request::transfer_leadership("node2"));
-    cluster.names.iter().for_each(|name| wait_tags(cluster.all(), name, &http(name)));
-    assert_eq!(tokens(&cluster), before);
-    let mut late = BTreeMap::new();
-    until("an event with the tags of each member", || {
-        late.extend(events.try_iter().filter_map(|event| match event {
-            Event::MemberTags { node, member, tags, .. } if node == "node1" => Some((member, tags)),
-            _ => None,
-        }));
-        cluster.names.iter().all(|name| late.get(name) == Some(&http(name)))
-    });
-}
-
-#[test]
 fn an_operator_adds_a_voter_whose_file_names_only_a_follower() {
     let cluster = ClusterBuilder::voters(3).start();
     let (known, at) = (follower(&cluster), address());

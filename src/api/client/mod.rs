@@ -401,7 +401,7 @@ impl Request {
     ///
     /// The reply arrives when all members that are up have hashed their states
     /// ([`StateMachine::digest`]), or at the timeout of the request. This costs about as much as a
-    /// snapshot without the disk. It needs [feature level 2](crate::guide::operations#upgrades).
+    /// snapshot without the disk.
     ///
     /// ```
     /// # use kontiki::{Config, Entry, Fatal, RaftNode, Replicated, Request};

@@ -113,7 +113,8 @@ pub enum InputError {
     NoMember,
     /// Belongs to another cluster.
     ForeignCluster,
-    /// Sent by a node that supports none of the protocol versions of this node.
+    /// Sent by a node that supports none of the protocol versions of this node, or whose feature
+    /// levels are outdated.
     OtherVersion,
     /// The content is invalid, or cannot be used now.
     Step(StepError),

@@ -6,7 +6,7 @@ use crate::cluster::peers::Peer;
 use crate::cluster::peers::versions::{check_versions, common_versions};
 use crate::types::ids::Time;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::ClusterVersions;
+use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
 
 /// Time for which all members must support higher versions before the leader raises those of the
 /// cluster, as a multiple of the longest election timeout. It is longer than the time for which a
@@ -23,9 +23,16 @@ pub struct VersionRaise {
 impl VersionRaise {
     /// Returns a membership with higher versions if all members have supported these for some time.
     /// A member that was just stopped still counts with its last versions, but may return with
-    /// others.
+    /// others. An outdated feature level rises without this wait.
     pub fn next_membership(&mut self, cx: &mut Context, now: Time) -> Option<Membership> {
         let members = Memberships::of(&cx.raft).current()?;
+        // No member has to agree, because this node ignores the peers that lack the level.
+        if members.versions.is_outdated() {
+            let lowest = ClusterVersions { features: MIN_FEATURE_LEVEL, ..members.versions };
+            let next = Membership { versions: members.versions.raised(lowest), ..members.clone() };
+            cx.trace_step(|| format!("raises the feature level to {}", next.versions.features));
+            return Some(next);
+        }
         // Usually, the cluster already uses the highest versions of this node.
         if members.versions.raised(cx.config.versions.highest()) == members.versions {
             return None;

@@ -12,6 +12,7 @@ use crate::raft::message::RaftMessage;
 use crate::types::ids::{ClusterId, NodeInstance, Time};
 use crate::types::membership::DEFAULT_PRIORITY;
 use crate::types::membership::address::NodeAddress;
+use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 
 use super::former_members::{is_superseded, notify_of_removal, removal_index, removed_notice};
 use super::hints::{
@@ -27,6 +28,8 @@ use super::{ChallengePolicy, HelloOutcome, Peer};
 const MAX_TERM_GAP: u64 = 1 << 32;
 /// With a longer host name, a `Hello` might not fit into the shortest datagram.
 const MAX_ANNOUNCED_HOST_BYTES: usize = 128;
+/// The remedy if the versions of two nodes are too far apart for a rolling upgrade.
+const UPGRADE_ALL: &str = "stop all nodes, and start them with the same version of Kontiki";
 
 /// The sender of a message, according to the peer table.
 #[derive(Clone, Copy, Debug)]
@@ -118,7 +121,15 @@ impl Handshake {
         let (own, other) = (cx.config.versions.protocol, hello.versions.protocol);
         if !own.overlaps(other) {
             self.report_incompatible(cx, &hello.name, || {
-                format!("supports the protocol versions {other}, and this node {own}")
+                format!(
+                    "supports the protocol versions {other}, and this node {own}: {UPGRADE_ALL}"
+                )
+            });
+            return Err(InputError::OtherVersion);
+        }
+        if hello.versions.is_outdated() {
+            self.report_incompatible(cx, &hello.name, || {
+                format!("lacks feature level {MIN_FEATURE_LEVEL}: {UPGRADE_ALL}")
             });
             return Err(InputError::OtherVersion);
         }

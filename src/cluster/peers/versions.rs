@@ -5,15 +5,14 @@ use crate::cluster::context::Context;
 use crate::cluster::diagnostics::failure::Failure;
 use crate::types::ids::Time;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::ClusterVersions;
+use crate::types::membership::versions::{ClusterVersions, level_limit};
 
 /// Returns the highest versions that all members support and that the config allows. Returns
 /// `None` if this is not known (`PeerTable::common_versions`).
 pub fn common_versions(cx: &Context, members: &Membership, now: Time) -> Option<ClusterVersions> {
     let own = (cx.raft.me().node_id, cx.config.versions);
     let common = cx.peers.common_versions(members, own, now)?;
-    let limit = cx.config.max_feature_level.unwrap_or(u32::MAX);
-    let limit = limit.max(cx.config.versions.features.oldest);
+    let limit = level_limit(cx.config.max_feature_level).max(cx.config.versions.features.oldest);
     Some(ClusterVersions { features: common.features.min(limit), ..common })
 }
 

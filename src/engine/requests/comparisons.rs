@@ -25,7 +25,7 @@ use crate::types::log_entry::Payload;
 use crate::types::membership::Member;
 use crate::types::operation::{self, DigestReport};
 
-use super::{Deadline, Delivery, deadline_error, has_feature_level_2, timeout_error};
+use super::{Deadline, Delivery, operation_deadline_error};
 
 /// The names of the members, by their verdicts in one comparison.
 #[derive(Clone, Debug, Default)]
@@ -212,12 +212,7 @@ impl<T> Comparisons<T> {
         for waiter in self.waiters.extract_if(.., has_ended) {
             let answer = match waiter.answer_in(current) {
                 Some(comparison) => Ok(reply(comparison, members)),
-                None if cluster.raft().leader().is_some() && !has_feature_level_2(cluster) => {
-                    let why = "comparisons need feature level 2; upgrade the library on all \
-                               members, and remove the key max_feature_level";
-                    Err(timeout_error("answered", waiter.deadline, why))
-                }
-                None => Err(deadline_error(cluster, "answered", waiter.deadline, now)),
+                None => Err(operation_deadline_error(cluster, "answered", waiter.deadline, now)),
             };
             results.push((waiter.ticket, answer));
         }
@@ -244,7 +239,7 @@ impl<T> Comparisons<T> {
         let interval_us = self.interval_us.filter(|_| cluster.raft().leads());
         if !self.is_running
             && (has_request || interval_us.is_some())
-            && has_feature_level_2(cluster)
+            && cluster.accepts_operations()
         {
             let is_due = interval_us.is_some_and(|us| self.started_at.plus(us) <= now);
             if is_due {

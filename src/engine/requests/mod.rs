@@ -31,6 +31,7 @@ use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::rsm::SessionOutcome;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
+use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
 
 use self::commands::Commands;
 use self::comparisons::Comparisons;
@@ -189,7 +190,10 @@ impl<T> PendingRequests<T> {
         };
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
-            self.results.push(command.fail(|| late("sent", deadline)));
+            self.results.push(command.fail(|| match is_stopping {
+                true => late("sent", deadline),
+                false => operation_deadline_error(cluster, "sent", deadline, now),
+            }));
         }
         for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
             let reason = match waits_for {
@@ -316,10 +320,25 @@ impl<T> PendingRequests<T> {
     }
 }
 
-/// Returns whether all members understand the operations of feature level 2. The level never
-/// decreases, so this also holds for all entries that are proposed from now on.
-pub(crate) fn has_feature_level_2(cluster: &Cluster) -> bool {
-    cluster.feature_level() >= 2
+/// Like `deadline_error`, for a request that needs an entry with an operation.
+fn operation_deadline_error(
+    cluster: &Cluster,
+    missing: &str,
+    deadline: Deadline,
+    now: Time,
+) -> RequestError {
+    let versions = cluster.members().map(|members| members.versions);
+    match versions.filter(|versions| versions.is_outdated()).zip(cluster.raft().leader()) {
+        Some((ClusterVersions { features, .. }, _)) => {
+            let why = format!(
+                "the cluster has feature level {features}, and this node needs \
+                 {MIN_FEATURE_LEVEL}; upgrade the leader, or remove the key max_feature_level from \
+                 its config"
+            );
+            timeout_error(missing, deadline, &why)
+        }
+        None => deadline_error(cluster, missing, deadline, now),
+    }
 }
 
 /// Returns the error for a request that has reached its deadline and has had no effect. `missing`

@@ -102,10 +102,6 @@ impl SimWorld {
         let own = self.peer_config(node_index, self.sites[node_index]);
         let mut defaults = EngineConfig::in_memory(own, others);
         defaults.cluster.versions.program = self.versions.started[node_index];
-        if self.scenario.has_old_protocol(node_index, node.starts) {
-            let protocol = &mut defaults.cluster.versions.protocol;
-            protocol.newest = protocol.oldest;
-        }
         let max_feature_level = self.scenario.first_level_limit().filter(|_| node.starts == 1);
         let unapplied = BacklogLimit {
             // At the end of the run, every node receives a request at the same time. All of them

@@ -11,7 +11,6 @@ use std::rc::Rc;
 use crate::api::client::Request;
 use crate::remote::call::{Call, Lane};
 use crate::remote::client::{ClientConfig, RemoteClient, Target};
-use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, broken};
 use crate::types::membership::address::NodeAddress;
 use crate::types::testing::seed_from;
@@ -168,8 +167,8 @@ impl SimWorld {
                 if self.rng.permille(rate) {
                     request.timeout_us = Some(self.rng.between(MS, SECOND));
                 }
-                // Only a cancellation ends this watch at the node, and old nodes have none.
-                if is_watch && is_abandoned && self.scenario.first_level_limit().is_none() {
+                // Only a cancellation ends this watch at the node.
+                if is_watch && is_abandoned {
                     request.timeout_us = Some(3_600 * SECOND);
                 }
             }
@@ -222,14 +221,8 @@ impl SimWorld {
         let is_urgent = call.lane() == Lane::Urgent;
         // Urgent commands are ordered only among themselves.
         let run = (self.endpoint(client), 2 * self.remotes[client].number + u64::from(is_urgent));
-        // The client can use a node that has not received the rise of the level. At level 2, a node
-        // whose session expires can drop some copies and apply the later ones.
-        let keeps_order = match self.scenario.first_level_limit() {
-            Some(level) => level == 2 && self.scenario.session_span == SESSION_SPAN,
-            None => true,
-        };
         let description = self.trace.is_enabled().then(|| open_request.describe());
-        let number = self.env.clients.on_sent(open_request, run, keeps_order, self.now);
+        let number = self.env.clients.on_sent(open_request, run, self.now);
         self.trace_remote(client, || {
             let (kind, text) =
                 (if is_urgent { "urgent " } else { "" }, description.unwrap_or_default());

@@ -98,7 +98,6 @@ impl SimWorld {
             engine: node.running.as_ref().map(|running| &running.engine),
             commit_index,
             time: *time,
-            is_old: env.scenario.first_level_limit().is_some() && node.starts == 1,
             is_busy: now < *busy_until,
             calls,
             last_ticket: &mut env.last_host_ticket,

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::api::client::{RawReply, Request, RequestResult};
 use crate::api::status::Role;
-use crate::engine::requests::has_feature_level_2;
 
 use super::super::clients::OpenRequest;
 use super::super::clock::TRUE_RATE;
@@ -67,9 +66,7 @@ impl SimWorld {
         let client = open_request.client;
         let description = self.trace.is_enabled().then(|| open_request.describe());
         let run = (node_index, self.nodes[node_index].starts);
-        let keeps_order = self.scenario.first_level_limit() != Some(1)
-            || self.cluster(node_index).is_some_and(has_feature_level_2);
-        let ticket = self.env.clients.on_sent(open_request, run, keeps_order, self.now);
+        let ticket = self.env.clients.on_sent(open_request, run, self.now);
         if let Some(description) = description {
             let client = client.map_or("a client".to_string(), |client| format!("client {client}"));
             self.trace_node(node_index, || {

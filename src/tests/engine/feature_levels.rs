@@ -1,11 +1,19 @@
 //! Commands that need a feature level.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use super::cluster::{FaultyNetwork, TestCluster};
 use crate::api::client::{Request, RequestKind};
 use crate::api::error::RequestError;
+use crate::raft::log::Log;
+use crate::sim::checker::ClusterHistory;
 use crate::sim::harness::SECOND;
+use crate::types::ids::Index;
+use crate::types::internal_entry::InternalEntry;
+use crate::types::log_entry::Payload;
+use crate::types::operation::{Operation, session_and_seq};
 
 fn start(size: usize, level: u32, seed: u64) -> TestCluster {
     let mut network = FaultyNetwork::new(size, true, seed);
@@ -24,10 +32,10 @@ fn command(value: u64, level: u32) -> Request {
 #[test]
 fn only_commands_above_the_level_are_refused_and_the_others_keep_their_order() {
     for seed in 0..18 {
-        let (size, level) = ([1, 3][seed as usize % 2], 1 + (seed / 2 % 3) as u32);
+        let (size, level) = ([1, 3][seed as usize % 2], 3 + (seed / 2 % 2) as u32);
         let (mut cluster, node) = (start(size, level, seed), seed as usize % size);
-        cluster.faults(if level == 1 { 0 } else { 3 });
-        let needed = |value: u64| [3, 1, 2, 3][value as usize % 4];
+        cluster.faults(3);
+        let needed = |value: u64| [4, 1, 3, 4][value as usize % 4];
         for value in 0..100 {
             cluster.request(node, command(value, needed(value)));
             cluster.run_for(10_000);
@@ -44,7 +52,7 @@ fn only_commands_above_the_level_are_refused_and_the_others_keep_their_order() {
 
 #[test]
 fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
-    let mut cluster = start(3, 2, 1);
+    let mut cluster = start(3, 3, 1);
     cluster.wait_for_leader(None);
     cluster.network.max_feature_level = None;
     (0..3).for_each(|node| cluster.restart(node, true));
@@ -53,14 +61,78 @@ fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
     cluster.command(node, json!(0));
     cluster.wait_for_answers(SECOND);
     let members = |cluster: &TestCluster| cluster.node_cluster(leader).members().cloned();
-    cluster.run_until(30 * SECOND, |it| members(it).is_some_and(|it| it.versions.features == 3));
+    cluster.run_until(30 * SECOND, |it| members(it).is_some_and(|it| it.versions.features == 4));
     cluster.isolate(node);
-    cluster.run_until(SECOND, |cluster| cluster.node_cluster(leader).feature_level() == 3);
-    assert_eq!(cluster.node_cluster(node).feature_level(), 2);
-    cluster.request(node, command(1, 3));
+    cluster.run_until(SECOND, |cluster| cluster.node_cluster(leader).feature_level() == 4);
+    assert_eq!(cluster.node_cluster(node).feature_level(), 3);
+    cluster.request(node, command(1, 4));
     cluster.request(node, command(2, 1));
     cluster.run_for(SECOND);
     cluster.heal();
     cluster.wait_for_answers(5 * SECOND);
     assert_eq!(cluster.committed(node), ["0", "1", "2"]);
+}
+
+/// Returns nodes that have just started with logs of feature level 1, and with this limit.
+fn start_with_old_logs(size: usize) -> TestCluster {
+    let mut cluster = start(size, 1, 1);
+    cluster.wait_for_leader(None);
+    cluster.run_for(SECOND);
+    for node in 0..size {
+        cluster.restart_with(node, |mut saved| {
+            let mut log = Log::new();
+            for (_, entry) in saved.log.from(Index(1)) {
+                let mut entry = entry.clone();
+                if let Payload::Internal(InternalEntry::Members(members)) = &mut entry.payload {
+                    members.versions.features = 1;
+                }
+                log.append(entry);
+            }
+            saved.log = log;
+            Some(saved)
+        });
+    }
+    cluster.history = ClusterHistory::for_long_runs();
+    cluster
+}
+
+#[test]
+fn an_outdated_level_rises_at_once_and_requests_wait_for_it() {
+    for (size, node) in [(1, 0), (3, 0), (3, 1), (3, 2)] {
+        let mut cluster = start_with_old_logs(size);
+        cluster.request(node, command(7, 3));
+        cluster.request(node, Request::compare_states());
+        cluster.request((node + 1) % size, command(8, 1));
+        cluster.wait_for_answers(2 * SECOND);
+        assert!((0..3).all(|ticket| cluster.answer(ticket).is_ok()), "{size} nodes");
+        let mut levels = Vec::new();
+        for (index, entry) in cluster.node_cluster(node).raft().log().from(Index(1)) {
+            match &entry.payload {
+                Payload::Internal(it) => levels.extend(it.members().map(|it| it.versions.features)),
+                Payload::Client(bytes) => {
+                    let is_comparison = Operation::decode(bytes) == Some(Operation::Compare);
+                    let needs_level = is_comparison || session_and_seq(bytes).is_some();
+                    assert!(!needs_level || levels.last() == Some(&3), "entry {index}: {levels:?}");
+                }
+            }
+        }
+        assert_eq!(levels, [1, 2, 3]);
+    }
+}
+
+#[test]
+fn a_request_that_times_out_before_the_rise_names_the_remedy() {
+    let mut cluster = start_with_old_logs(3);
+    let leader = |cluster: &TestCluster| (0..3).find(|it| cluster.node_cluster(*it).raft().leads());
+    cluster.run_until(2 * SECOND, |cluster| leader(cluster).is_some());
+    let node = leader(&cluster).expect("a leader");
+    cluster.isolate(node);
+    for request in [command(7, 1), Request::compare_states()] {
+        cluster.request(node, request.within(Duration::from_millis(10)));
+    }
+    cluster.wait_for_answers(SECOND);
+    for ticket in 0..2 {
+        let error = cluster.answer(ticket).as_ref().expect_err("a timeout").to_string();
+        assert!(error.contains("remove the key max_feature_level"), "{error}");
+    }
 }

@@ -44,9 +44,9 @@ fn restart(world: &mut World, node_index: usize, versions: SupportedVersions) {
 /// can return to the old program.
 #[test]
 fn versions_rise_when_all_members_support_them() {
-    let (old, new) = (versions((1, 1), 3), versions((1, 2), 4));
+    let (old, new) = (versions((3, 3), 3), versions((3, 4), 4));
     let mut world = started(Plan::voters(3).learners(1), &[old; 4]);
-    let before = ClusterVersions { features: 1, program: 3 };
+    let before = ClusterVersions { features: 3, program: 3 };
     for (node_index, versions) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
         restart(&mut world, node_index, versions);
         assert_eq!(agreed(&world, 0), before);
@@ -54,7 +54,7 @@ fn versions_rise_when_all_members_support_them() {
     restart(&mut world, 3, new);
     assert_eq!(agreed(&world, 0), before, "a node may still return to the old program");
     world.run_for(10_000 * MS);
-    let after = ClusterVersions { features: 2, program: 4 };
+    let after = ClusterVersions { features: 4, program: 4 };
     assert!((0..4).all(|node_index| agreed(&world, node_index) == after));
 }
 
@@ -65,32 +65,37 @@ fn a_new_cluster_starts_at_the_highest_feature_level() {
 }
 
 #[test]
-fn a_cluster_of_any_release_rises_through_each_feature_level() {
-    for first in 1..FEATURE_LEVEL {
-        let mut world = started(Plan::voters(3), &[versions((1, first), 0); 3]);
-        (0..3).for_each(|node_index| restart(&mut world, node_index, SupportedVersions::default()));
-        for level in first..FEATURE_LEVEL {
-            world.run_until(12_000 * MS, "the next level", |it| agreed(it, 0).features != level);
-            assert_eq!(agreed(&world, 0).features, level + 1);
-        }
-    }
+fn a_cluster_of_the_previous_release_rises_to_the_highest_feature_level() {
+    let mut world = started(Plan::voters(3), &[versions((1, 3), 0); 3]);
+    (0..3).for_each(|node_index| restart(&mut world, node_index, SupportedVersions::default()));
+    assert_eq!(agreed(&world, 0).features, 3, "a node may still return to the previous release");
+    world.run_until(12_000 * MS, "the rise", |it| agreed(it, 0).features == FEATURE_LEVEL);
+}
+
+#[test]
+fn a_lower_limit_in_the_config_counts_as_feature_level_3() {
+    let mut world = World::new(Plan::voters(3));
+    world.nodes.iter_mut().for_each(|node| node.max_feature_level = Some(1));
+    world.start_nodes(0..3);
+    world.run_for(15_000 * MS);
+    assert_eq!(agreed(&world, 0).features, 3);
 }
 
 /// Found by a review: learners have no node id in the bootstrap record, so their versions were
 /// ignored. The learner then stopped.
 #[test]
 fn a_new_cluster_uses_the_versions_of_its_oldest_learner() {
-    let (old, new) = (versions((1, 1), 1), versions((1, 2), 2));
+    let (old, new) = (versions((3, 3), 1), versions((3, 4), 2));
     let mut world = started(Plan::voters(3).learners(1), &[new, new, new, old]);
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0), ClusterVersions { features: 1, program: 1 });
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 3, program: 1 });
     assert_eq!(world.protocol(3).failure(), None);
 }
 
 /// The voters would stop if the cluster used the feature level of this learner.
 #[test]
 fn a_new_cluster_ignores_a_learner_without_a_common_feature_level() {
-    let (old, new) = (versions((1, 1), 1), versions((2, 3), 2));
+    let (old, new) = (versions((3, 3), 1), versions((4, 5), 2));
     let mut world = World::new(Plan::voters(3).learners(1));
     world.expects_failures = true;
     for (node_index, versions) in [new, new, new, old].into_iter().enumerate() {
@@ -98,14 +103,14 @@ fn a_new_cluster_ignores_a_learner_without_a_common_feature_level() {
         world.start(node_index);
     }
     world.run_for(2_000 * MS);
-    assert_eq!(agreed(&world, 0), ClusterVersions { features: 3, program: 2 });
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 5, program: 2 });
 }
 
 #[test]
 fn a_learner_that_stops_before_the_bootstrap_does_not_keep_the_versions_low() {
     let mut world = World::new(Plan::voters(3).learners(1));
     for (node, program) in world.nodes.iter_mut().zip([2, 2, 2, 1]) {
-        node.versions = versions((1, 1), program);
+        node.versions = versions((3, 3), program);
     }
     world.start_nodes([0, 1, 3]);
     world.run_for(500 * MS);
@@ -121,9 +126,9 @@ fn a_learner_that_stops_before_the_bootstrap_does_not_keep_the_versions_low() {
 /// sending messages under this name, and the real member needs some time to answer the challenge.
 #[test]
 fn versions_rise_although_a_name_is_used_twice() {
-    let mut world = started(Plan::voters(3).spares(1), &[versions((1, 1), 3); 3]);
+    let mut world = started(Plan::voters(3).spares(1), &[versions((3, 3), 3); 3]);
     for node_index in 0..3 {
-        restart(&mut world, node_index, versions((1, 1), 4));
+        restart(&mut world, node_index, versions((3, 3), 4));
     }
     world.faults.set_delay(40 * MS, 40 * MS);
     world.nodes[3].name = "c".to_string();
@@ -137,28 +142,28 @@ fn versions_rise_although_a_name_is_used_twice() {
 fn feature_level_does_not_exceed_the_config() {
     let mut world = World::new(Plan::voters(3));
     for node_index in 0..3 {
-        world.nodes[node_index].versions = versions((1, 2), 0);
-        world.nodes[node_index].max_feature_level = Some(1);
+        world.nodes[node_index].versions = versions((3, 4), 0);
+        world.nodes[node_index].max_feature_level = Some(3);
         world.start(node_index);
     }
     world.run_until(10_000 * MS, "a leader", World::is_settled);
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0).features, 1);
+    assert_eq!(agreed(&world, 0).features, 3);
     for node_index in 0..3 {
         world.nodes[node_index].max_feature_level = None;
-        restart(&mut world, node_index, versions((1, 2), 0));
+        restart(&mut world, node_index, versions((3, 4), 0));
     }
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0).features, 2);
+    assert_eq!(agreed(&world, 0).features, 4);
 }
 
 /// A node stops if its program is too old, or if it does not support the feature level of the
 /// cluster.
 #[test]
 fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
-    for old in [versions((1, 2), 3), versions((1, 1), 4), versions((3, 4), 4)] {
-        let mut world = started(Plan::voters(3), &[versions((1, 2), 4); 3]);
-        assert_eq!(agreed(&world, 0), ClusterVersions { features: 2, program: 4 });
+    for old in [versions((3, 4), 3), versions((3, 3), 4), versions((5, 6), 4)] {
+        let mut world = started(Plan::voters(3), &[versions((3, 4), 4); 3]);
+        assert_eq!(agreed(&world, 0), ClusterVersions { features: 4, program: 4 });
         world.crash(2);
         world.nodes[2].versions = old;
         world.start(2);
@@ -167,7 +172,7 @@ fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
         assert!(matches!(failure, Some(Failure::UnsupportedVersions { .. })), "{failure:?}");
         assert_eq!(world.protocol(0).failure(), None);
         assert_eq!(world.protocol(1).failure(), None);
-        restart(&mut world, 2, versions((2, 3), 5));
+        restart(&mut world, 2, versions((4, 5), 5));
         assert_eq!(world.protocol(2).failure(), None);
     }
 }
@@ -177,7 +182,7 @@ fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
 #[test]
 fn a_node_with_an_old_program_stops_without_a_leader() {
     for has_log in [true, false] {
-        let mut world = started(Plan::voters(3), &[versions((1, 1), 4); 3]);
+        let mut world = started(Plan::voters(3), &[versions((3, 3), 4); 3]);
         world.run_for(11_000 * MS);
         assert_eq!(agreed(&world, 1).program, 4);
         world.crash(0);
@@ -186,7 +191,7 @@ fn a_node_with_an_old_program_stops_without_a_leader() {
             true => world.restore_old_disk(2, 1),
             false => world.erase_disk(2),
         }
-        world.nodes[2].versions = versions((1, 1), 3);
+        world.nodes[2].versions = versions((3, 3), 3);
         world.start(2);
         world.run_for(1_000 * MS);
         let failure = world.protocol(2).failure();
@@ -197,35 +202,46 @@ fn a_node_with_an_old_program_stops_without_a_leader() {
     }
 }
 
+fn warnings_of(world: &World, node_index: usize) -> Vec<String> {
+    world.warnings(node_index).into_iter().map(String::from).collect()
+}
+
 /// Starts three nodes, of which the last one is incompatible. The others form a cluster without it.
-/// `warnings` are the expected warnings of the first and the last node.
-fn assert_excluded(mut world: World, warnings: [&[&str]; 2]) {
+/// Returns the warnings of the first and the last node.
+fn warnings_after_exclusion(mut world: World) -> [Vec<String>; 2] {
     world.start_nodes(0..3);
     world.run_for(10_000 * MS);
     let cluster = |node_index| world.protocol(node_index).raft().hard_state().cluster;
     assert!(cluster(0).is_some() && cluster(0) == cluster(1));
     assert_eq!(cluster(2), None);
-    for (node_index, expected) in [0, 2].into_iter().zip(warnings) {
-        assert_eq!(world.warnings(node_index), expected);
-    }
+    [0, 2].map(|node_index| warnings_of(&world, node_index))
+}
+
+const REMEDY: &str = "stop all nodes, and start them with the same version of Kontiki";
+
+/// Returns the warnings of `a` and of `c`, if only `c` has the protocol versions 10 to 11.
+fn protocol_warnings() -> [Vec<String>; 2] {
+    let warning = |name, theirs, own| {
+        let reason = format!("supports the protocol versions {theirs}, and this node {own}");
+        format!("ignores {name}, because it {reason}: {REMEDY}")
+    };
+    let of_c = ["a", "b"].map(|name| warning(name, "9", "10 to 11"));
+    [vec![warning("c", "10 to 11", "9")], of_c.to_vec()]
 }
 
 #[test]
 fn nodes_without_a_common_protocol_version_ignore_each_other() {
     let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
     world.nodes[2].versions.protocol = VersionRange { oldest: 10, newest: 11 };
-    assert_excluded(
-        world,
-        [
-            &[
-                "ignores c, because it supports the protocol versions 10 to 11, and this node 8 to 9",
-            ],
-            &[
-                "ignores a, because it supports the protocol versions 8 to 9, and this node 10 to 11",
-                "ignores b, because it supports the protocol versions 8 to 9, and this node 10 to 11",
-            ],
-        ],
-    );
+    assert_eq!(warnings_after_exclusion(world), protocol_warnings());
+}
+
+#[test]
+fn a_node_without_feature_level_3_is_ignored() {
+    let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
+    world.nodes[2].versions = versions((1, 2), 0);
+    let [warnings, _] = warnings_after_exclusion(world);
+    assert_eq!(warnings, [format!("ignores c, because it lacks feature level 3: {REMEDY}")]);
 }
 
 /// The members of a running cluster notify a node that returns with an incompatible version.
@@ -239,17 +255,7 @@ fn both_sides_warn_about_a_member_without_a_common_protocol_version() {
     world.nodes[2].versions.protocol = VersionRange { oldest: 10, newest: 11 };
     world.start(2);
     world.run_for(3_000 * MS);
-    assert_eq!(
-        world.warnings(0),
-        ["ignores c, because it supports the protocol versions 10 to 11, and this node 8 to 9"]
-    );
-    assert_eq!(
-        world.warnings(2),
-        [
-            "ignores a, because it supports the protocol versions 8 to 9, and this node 10 to 11",
-            "ignores b, because it supports the protocol versions 8 to 9, and this node 10 to 11",
-        ]
-    );
+    assert_eq!([0, 2].map(|node_index| warnings_of(&world, node_index)), protocol_warnings());
 }
 
 /// Found by a review: after a mistake was corrected, the same one caused no warning any more.
@@ -276,13 +282,13 @@ fn nodes_of_clusters_with_different_names_ignore_each_other() {
     for (node, name) in world.nodes.iter_mut().zip(["orders", "orders", "payments"]) {
         node.cluster_name = Some(name.to_string());
     }
-    assert_excluded(
-        world,
+    assert_eq!(
+        warnings_after_exclusion(world),
         [
-            &[
+            vec![
                 "ignores c, because it belongs to the cluster \"payments\", and this node to \"orders\"",
             ],
-            &[
+            vec![
                 "ignores a, because it belongs to the cluster \"orders\", and this node to \"payments\"",
                 "ignores b, because it belongs to the cluster \"orders\", and this node to \"payments\"",
             ],
@@ -293,7 +299,7 @@ fn nodes_of_clusters_with_different_names_ignore_each_other() {
 /// After the last old node was removed, the version rises. This does not stop the removed node.
 #[test]
 fn a_removed_node_with_an_old_program_does_not_fail() {
-    let (old, new) = (versions((1, 1), 3), versions((1, 1), 4));
+    let (old, new) = (versions((3, 3), 3), versions((3, 3), 4));
     let mut world = started(Plan::voters(3), &[new, new, old]);
     assert_eq!(agreed(&world, 0).program, 3);
     world.remove(0, 2);
@@ -306,7 +312,7 @@ fn a_removed_node_with_an_old_program_does_not_fail() {
 /// Until the version rises, each node can return to the old program.
 #[test]
 fn a_node_returns_to_the_old_program_while_the_last_one_is_upgraded() {
-    let (old, new) = (versions((1, 1), 3), versions((1, 1), 4));
+    let (old, new) = (versions((3, 3), 3), versions((3, 3), 4));
     let mut world = started(Plan::voters(5), &[new, new, new, new, old]);
     let leader = world.leader().expect("a leader");
     let back = (0..4).find(|node_index| *node_index != leader).expect("a follower");
@@ -324,7 +330,7 @@ fn a_node_returns_to_the_old_program_while_the_last_one_is_upgraded() {
 /// A member is stopped for its rollback shortly before the version would rise.
 #[test]
 fn the_version_does_not_rise_while_a_member_is_stopped() {
-    let (old, new) = (versions((1, 1), 3), versions((1, 1), 4));
+    let (old, new) = (versions((3, 3), 3), versions((3, 3), 4));
     let mut world = started(Plan::voters(3), &[old; 3]);
     for node_index in 0..3 {
         restart(&mut world, node_index, new);
@@ -344,11 +350,11 @@ fn the_version_does_not_rise_while_a_member_is_stopped() {
 
 #[test]
 fn a_node_with_an_old_program_is_not_added_and_replaces_no_member() {
-    let mut world = started(Plan::voters(3).spares(1), &[versions((1, 1), 4); 3]);
+    let mut world = started(Plan::voters(3).spares(1), &[versions((3, 3), 4); 3]);
     let before = world.protocol(0).members().cloned();
     world.erase_disk(2);
     for node_index in [2, 3] {
-        world.nodes[node_index].versions = versions((1, 1), 3);
+        world.nodes[node_index].versions = versions((3, 3), 3);
         world.start(node_index);
     }
     world.request_add(0, 3, false);
@@ -362,16 +368,16 @@ fn a_node_with_an_old_program_is_not_added_and_replaces_no_member() {
 #[test]
 fn all_members_must_support_a_version_without_interruption() {
     for is_outage in [true, false] {
-        let mut world = started(Plan::voters(3), &[versions((1, 1), 3); 3]);
+        let mut world = started(Plan::voters(3), &[versions((3, 3), 3); 3]);
         for (node_index, program) in [5, 5, 4].into_iter().enumerate() {
-            restart(&mut world, node_index, versions((1, 1), program));
+            restart(&mut world, node_index, versions((3, 3), program));
         }
         if is_outage {
             world.isolate(&[2]);
         }
         world.run_for(5_000 * MS);
         world.network.restore_all_links();
-        restart(&mut world, 2, versions((1, 1), if is_outage { 4 } else { 5 }));
+        restart(&mut world, 2, versions((3, 3), if is_outage { 4 } else { 5 }));
         world.run_for(5_000 * MS);
         assert_eq!(agreed(&world, 0).program, 3, "outage: {is_outage}");
     }
@@ -380,15 +386,15 @@ fn all_members_must_support_a_version_without_interruption() {
 /// A voter would stop if the cluster used the feature level of the learner or of the config.
 #[test]
 fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
-    for (first_voter, limit) in [((1, 2), None), ((2, 3), Some(1))] {
+    for (first_voter, limit) in [((3, 4), None), ((4, 5), Some(3))] {
         let mut world = World::new(Plan::voters(2).learners(1));
         world.nodes[0].max_feature_level = limit;
-        for (node, features) in world.nodes.iter_mut().zip([first_voter, (2, 3), (1, 1)]) {
+        for (node, features) in world.nodes.iter_mut().zip([first_voter, (4, 5), (3, 3)]) {
             node.versions = versions(features, 0);
         }
         world.start_nodes(0..3);
         world.run_for(1_000 * MS);
-        assert_eq!(agreed(&world, 0).features, 2, "limit {limit:?}");
+        assert_eq!(agreed(&world, 0).features, 4, "limit {limit:?}");
     }
 }
 
@@ -397,7 +403,7 @@ fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
 #[test]
 fn a_new_cluster_uses_the_versions_of_its_voters_although_a_name_is_used_twice() {
     let mut world = World::new(Plan::voters(3));
-    world.nodes.iter_mut().for_each(|node| node.versions = versions((2, 3), 4));
+    world.nodes.iter_mut().for_each(|node| node.versions = versions((4, 5), 4));
     world.start_nodes(0..3);
     while world.protocol(0).members().is_none() {
         for name in ["b", "c"] {
@@ -409,5 +415,5 @@ fn a_new_cluster_uses_the_versions_of_its_voters_although_a_name_is_used_twice()
         }
     }
     let members = world.protocol(0).members().expect("a cluster");
-    assert_eq!(members.versions, ClusterVersions { features: 3, program: 4 });
+    assert_eq!(members.versions, ClusterVersions { features: 5, program: 4 });
 }

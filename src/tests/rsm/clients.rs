@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::snapshot::{snapshot, with_hash_machine};
 use super::*;
 use crate::types::command_number::CommandNumber;
-use crate::types::operation::Level2;
+use crate::types::operation::Position;
 
 /// A command of a remote client, or of a user. All its copies are equal.
 #[derive(Clone, Debug)]
@@ -44,8 +44,8 @@ impl Node {
     fn commit(&mut self, sent: &Sent) -> Option<u64> {
         self.seq += 1;
         let (buf, seq) = (CommandBuf::with_id(&sent.id, b"3"), self.seq);
-        let level_2 = Some(Level2 { step: 0, since: sent.since });
-        let bytes = operation::encode_command(buf, Index(1), seq, seq, level_2);
+        let position = Position { step: 0, since: sent.since };
+        let bytes = operation::encode_command(buf, Index(1), seq, seq, position);
         let mut outcomes = Vec::new();
         self.rsm.apply(self.rsm.applied().next(), Term(1), &bytes, &mut outcomes);
         match outcomes.pop() {

@@ -1,6 +1,7 @@
 //! Tests of the replicated state, one rule each.
 
 mod clients;
+mod legacy;
 mod order;
 mod reference_model;
 mod sessions;

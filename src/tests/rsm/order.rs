@@ -1,7 +1,7 @@
 //! From feature level 2 on, the commands of a session are applied in order.
 
 use super::*;
-use crate::types::operation::Level2;
+use crate::types::operation::Position;
 
 /// Applies commands of one session, given as sequence number, floor and step. Returns the sequence
 /// numbers that get a reply, and those that are refused.
@@ -9,8 +9,8 @@ fn apply(commands: &[(u64, u64, u64)]) -> (Vec<u64>, Vec<u64>) {
     let (mut rsm, mut outcomes) = (new_rsm(), Vec::new());
     step(&mut rsm, 1, &open(1));
     for &(seq, floor, step) in commands {
-        let (buf, level_2) = (CommandBuf::new(b"1"), Some(Level2 { step, since: Index(1) }));
-        let bytes = operation::encode_command(buf, Index(1), seq, floor, level_2);
+        let (buf, position) = (CommandBuf::new(b"1"), Position { step, since: Index(1) });
+        let bytes = operation::encode_command(buf, Index(1), seq, floor, position);
         rsm.apply(rsm.applied().next(), Term(1), &bytes, &mut outcomes);
     }
     let (mut replied, mut refused) = (Vec::new(), Vec::new());

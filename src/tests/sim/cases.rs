@@ -29,7 +29,8 @@ use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Term, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
-use crate::types::operation::{Operation, encode_command};
+use crate::types::operation::Operation;
+use crate::types::testing;
 
 /// A bug, the scenario in which it has an effect, and the property that must detect it.
 struct Case {
@@ -289,7 +290,7 @@ fn reverses_commands(mut message: Message) -> Option<Message> {
         for bytes in &mut propose.operations {
             if let Some(Operation::Command(old)) = Operation::decode(bytes) {
                 let buf = old.to_buf(bytes);
-                *bytes = encode_command(buf, old.session, old.seq, old.floor, None);
+                *bytes = testing::command(buf, old.id, old.session, old.seq, old.floor);
             }
         }
     }

@@ -135,6 +135,12 @@ fn restores(state: &PersistedState) -> Vec<u64> {
     }))
 }
 
+fn state_at_level(level: u32) -> PersistedState {
+    let mut state = small_state();
+    state.snapshot.as_mut().expect("a snapshot").members.versions.features = level;
+    state
+}
+
 /// Exports a state, and opens the export.
 fn restore(state: PersistedState, unix_time_us: u64, feature_level: u32) -> PersistedState {
     let export = detach(state, "copy", None, [10, unix_time_us]).expect("a member");
@@ -144,9 +150,9 @@ fn restore(state: PersistedState, unix_time_us: u64, feature_level: u32) -> Pers
 }
 
 #[test]
-fn a_restore_raises_the_level_in_steps_and_is_marked_at_level_3() {
-    for (level, expected) in [(1, &[][..]), (2, &[]), (3, &[7])] {
-        let state = restore(small_state(), 7, level);
+fn a_restore_raises_the_level_in_steps_and_is_marked() {
+    for level in [3, 4] {
+        let state = restore(state_at_level(1), 7, level);
         let entries = state.log.from(Index(6));
         let mut levels = Vec::from_iter(entries.filter_map(|(_, entry)| match &entry.payload {
             Payload::Internal(InternalEntry::Members(members)) => Some(members.versions.features),
@@ -154,7 +160,7 @@ fn a_restore_raises_the_level_in_steps_and_is_marked_at_level_3() {
         }));
         levels.dedup();
         assert_eq!(levels, Vec::from_iter(1..=level));
-        assert_eq!(restores(&state), expected);
+        assert_eq!(restores(&state), [7]);
         assert_eq!(last_entry(&state), (Index(55), Term(1)));
         assert!(is_restored(&state));
     }

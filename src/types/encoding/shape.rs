@@ -17,11 +17,10 @@ pub(crate) const MAX_NESTING: usize = 512;
 /// The sequences in which the order of the elements is significant. The order of a map never is.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Ordered {
-    /// All sequences except hash sets, whose order differs between equal values.
+    /// All sequences except hash sets, whose order differs between equal values, and those that serde
+    /// has copied, for example from a variant of a flattened enum. A copy does not show whether it
+    /// was a hash set.
     Lists,
-    /// Like `Lists`, but without the sequences that serde has copied, for example from a variant of
-    /// a flattened enum. A copy does not show whether it was a hash set.
-    OriginalLists,
     /// Only tuples. A `Serialize` of the user may write a hash map as a list.
     Tuples,
 }
@@ -254,8 +253,7 @@ impl<'a> Serializer for &'a mut Inspector {
             item.starts_with("&serde::") && item.ends_with("::Content")
         };
         let mut collection = self.begin(match self.ordered {
-            Ordered::Lists => !is_hashed(),
-            Ordered::OriginalLists => !is_hashed() && !is_copy(),
+            Ordered::Lists => !is_hashed() && !is_copy(),
             Ordered::Tuples => false,
         })?;
         items.into_iter().try_for_each(|item| collection.add_element(&item))?;
@@ -370,13 +368,11 @@ mod tests {
     #[test]
     fn the_algorithm_does_not_change() {
         let value = (BTreeMap::from([("a", Some(1.5))]), vec![-1_i8], 2_u64, (), true);
-        for ordered in [Ordered::Lists, Ordered::OriginalLists] {
-            assert_eq!(inspect(&value, ordered).unwrap().digest, 10_296_796_646_678_574_339);
-        }
+        assert_eq!(digest(value), 10_296_796_646_678_574_339);
     }
 
     #[test]
-    fn the_order_of_a_sequence_that_serde_has_copied_can_be_ignored() {
+    fn the_order_of_a_sequence_that_serde_has_copied_is_ignored() {
         #[derive(Clone, Copy, serde::Serialize)]
         enum Variant<T> {
             Struct { items: T },
@@ -392,15 +388,13 @@ mod tests {
         enum Tagged<T> {
             Newtype(Variant<T>),
         }
-        fn digests<T: Serialize + Copy>(items: T, ordered: Ordered) -> [u64; 2] {
-            [Variant::Struct { items }, Variant::Tuple(0, items)].map(|variant| {
-                inspect(&(Flattened { variant }, Tagged::Newtype(variant)), ordered).unwrap().digest
-            })
+        fn digests<T: Serialize + Copy>(items: T) -> [u64; 2] {
+            [Variant::Struct { items }, Variant::Tuple(0, items)]
+                .map(|variant| digest((Flattened { variant }, Tagged::Newtype(variant))))
         }
-        let of_set = |end| digests(&HashSet::<u32>::from_iter(0..end), Ordered::OriginalLists);
+        let of_set = |end| digests(&HashSet::<u32>::from_iter(0..end));
         assert_eq!(of_set(100), of_set(100));
         assert_ne!(of_set(100), of_set(99));
-        assert_ne!(digests(&vec![1, 2], Ordered::Lists), digests(&vec![2, 1], Ordered::Lists));
     }
 
     #[test]

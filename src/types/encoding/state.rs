@@ -2,14 +2,13 @@
 //!
 //! A state is JSON if JSON restores it. Otherwise it is the byte `0xC1`, followed by
 //! MessagePack with the names of fields and variants. MessagePack allows any keys in maps, NaN and
-//! deeper nesting. Builds without feature level 2 cannot read it.
+//! deeper nesting.
 //!
 //! JSON writes a number that is a key as a text. Inside a tagged enum or a flattened field, serde
 //! does not convert it back. Only reading shows this, and the state has changed by then. So a state
 //! with such keys is written in both formats, unless it is large and JSON has never failed for it.
 
 use std::any::type_name;
-use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
@@ -33,20 +32,6 @@ const MAX_PRECAUTION_BYTES: usize = 1 << 20;
 /// The names of the types for which JSON was not sufficient in this process.
 static NEEDS_MESSAGE_PACK: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
 
-thread_local! {
-    /// The state machines of users can wrap each other, so no argument could pass this to `save`.
-    static FEATURE_LEVEL: Cell<u32> = const { Cell::new(u32::MAX) };
-}
-
-/// Calls a function in which `save` and `digest` use only the formats of this feature level.
-pub(crate) fn at_feature_level<R>(level: u32, function: impl FnOnce() -> R) -> R {
-    // After a panic, the node fails, and this thread saves nothing more.
-    let previous = FEATURE_LEVEL.replace(level);
-    let result = function();
-    FEATURE_LEVEL.set(previous);
-    result
-}
-
 /// A saved state that was not read back yet. Reading takes longer than writing, and does not need
 /// the original.
 pub(crate) struct Unverified {
@@ -59,7 +44,7 @@ pub(crate) struct Unverified {
 
 /// The state in MessagePack, in case that its JSON does not restore it.
 enum Fallback {
-    /// MessagePack would not help, or is not allowed.
+    /// MessagePack would not help.
     None,
     Written(Vec<u8>),
     /// The state is too large for a precaution.
@@ -89,11 +74,7 @@ where
     let write = || {
         // This comes first, because it limits the recursion of the other serializers.
         let shape = inspect(state, Ordered::Tuples)?;
-        let (bytes, fallback) = if FEATURE_LEVEL.get() < 2 {
-            let json = serde_json::to_vec(state)
-                .map_err(|error| format!("{error}; feature level 2 allows any keys in maps"))?;
-            (json, Fallback::None)
-        } else if !shape.has_non_finite
+        let (bytes, fallback) = if !shape.has_non_finite
             && let Ok(json) = json::to_vec(state)
         {
             let fallback = fallback(state, shape, json.len());
@@ -127,8 +108,7 @@ pub(crate) fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
 
 /// Returns the digest that the nodes compare. Returns `None` if the state cannot be serialized.
 pub(crate) fn digest<T: Serialize>(state: &T) -> Option<u64> {
-    let ordered = if FEATURE_LEVEL.get() < 3 { Ordered::Lists } else { Ordered::OriginalLists };
-    inspect(state, ordered).ok().map(|shape| shape.digest)
+    inspect(state, Ordered::Lists).ok().map(|shape| shape.digest)
 }
 
 /// Returns the state as JSON, for a client without types.
@@ -158,23 +138,21 @@ mod tests {
 
     use super::*;
 
-    fn saved<T: Serialize + DeserializeOwned>(state: &T, level: u32) -> Result<Vec<u8>, String> {
-        at_feature_level(level, || save(state))
-            .and_then(Unverified::verify)
-            .map_err(|error| error.to_string())
+    fn saved<T: Serialize + DeserializeOwned>(state: &T) -> Result<Vec<u8>, String> {
+        save(state).and_then(Unverified::verify).map_err(|error| error.to_string())
     }
 
     #[track_caller]
     fn needs_message_pack<T: Serialize + DeserializeOwned + PartialEq + Debug>(state: T) {
-        assert_eq!(load::<T>(&saved(&state, 2).unwrap()).unwrap(), state);
-        assert!(saved(&state, 1).is_err());
+        assert_eq!(load::<T>(&saved(&state).unwrap()).unwrap(), state);
+        assert_eq!(saved(&state).unwrap()[0], MESSAGE_PACK_MARK);
     }
 
     #[test]
     fn a_state_is_json_if_json_can_represent_it() {
         let state = (BTreeMap::from([(1, Some(0.1_f32))]), u128::MAX);
-        assert_eq!(saved(&state, 2).unwrap(), serde_json::to_vec(&state).unwrap());
-        assert!(saved(&HashSet::<u32>::from_iter(0..100), 2).is_ok());
+        assert_eq!(saved(&state).unwrap(), serde_json::to_vec(&state).unwrap());
+        assert!(saved(&HashSet::<u32>::from_iter(0..100)).is_ok());
     }
 
     #[test]
@@ -222,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_large_state_gets_message_pack_after_json_was_not_sufficient_once() {
-        let error = saved(&tagged::<1>(MAX_PRECAUTION_BYTES), 2).unwrap_err();
+        let error = saved(&tagged::<1>(MAX_PRECAUTION_BYTES)).unwrap_err();
         assert!(error.contains("the next attempt uses MessagePack"), "{error}");
         needs_message_pack(tagged::<1>(MAX_PRECAUTION_BYTES));
 
@@ -237,7 +215,7 @@ mod tests {
         struct Grid {
             at: BTreeMap<(u8, u8), bool>,
         }
-        let bytes = saved(&Grid { at: [((1, 2), true)].into() }, 2).unwrap();
+        let bytes = saved(&Grid { at: [((1, 2), true)].into() }).unwrap();
         assert_eq!(bytes, b"\xc1\x81\xa2at\x81\x92\x01\x02\xc3");
     }
 
@@ -252,9 +230,9 @@ mod tests {
         #[derive(Serialize, Deserialize)]
         struct Chain(Option<Box<Chain>>);
         let error = |result: Result<Vec<u8>, String>| result.unwrap_err();
-        assert!(error(saved(&Some(None::<u8>), 2)).contains("become `None`"));
-        assert!(error(saved(&Number::Integer(1), 2)).contains("another value"));
+        assert!(error(saved(&Some(None::<u8>))).contains("become `None`"));
+        assert!(error(saved(&Number::Integer(1))).contains("another value"));
         let chain = (0..300).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
-        assert!(error(saved(&chain, 2)).contains("more than 512 levels"));
+        assert!(error(saved(&chain)).contains("more than 512 levels"));
     }
 }

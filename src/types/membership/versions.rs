@@ -14,13 +14,21 @@
 //! feature level at most to `max_feature_level` in its config. They never decrease, so a node that
 //! does not support them cannot take part any more. Members that have not joined yet count only
 //! while they run.
+//!
+//! A node reads the data of all feature levels, but writes only those from `MIN_FEATURE_LEVEL` on. It
+//! ignores a peer that lacks this level. So a leader can raise a lower level at once, whatever its
+//! config says. Until then, commands and comparisons wait.
 
 use std::fmt;
 
-/// The newest protocol version of this build. Version 9 delivers the messages of a link in order.
+/// The newest protocol version of this build.
 pub const PROTOCOL_VERSION: u8 = 9;
-/// The version of release d434b643. A node also uses it if it does not know the receiver's versions.
-pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
+/// The oldest version that a peer may have. A node also uses it if it does not know the receiver's
+/// versions.
+pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
+/// The previous release puts this number into its frames to peers that it has not verified. Their
+/// messages, probes and acknowledgements are those of version 9.
+const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
@@ -28,10 +36,18 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 8;
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
 /// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures.
 pub const FEATURE_LEVEL: u32 = 4;
+/// The lowest feature level that this build writes, and that each peer must support.
+pub const MIN_FEATURE_LEVEL: u32 = 3;
 
-/// Returns whether this build can decode the messages of a protocol version.
+/// Returns the highest feature level that the key `max_feature_level` allows.
+pub fn level_limit(max_feature_level: Option<u32>) -> u32 {
+    max_feature_level.unwrap_or(u32::MAX).max(MIN_FEATURE_LEVEL)
+}
+
+/// Returns whether this build can decode the parts of a frame with this protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {
     (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&protocol_version)
+        || protocol_version == VERSION_FOR_UNVERIFIED_PEERS
 }
 
 /// The versions from `oldest` to `newest`.
@@ -71,6 +87,7 @@ impl Default for SupportedVersions {
         let (oldest, newest) = (OLDEST_PROTOCOL_VERSION.into(), PROTOCOL_VERSION.into());
         SupportedVersions {
             protocol: VersionRange { oldest, newest },
+            // A node that replays an old log must not stop at its first memberships.
             features: VersionRange { oldest: 1, newest: FEATURE_LEVEL },
             program: 0,
         }
@@ -82,6 +99,11 @@ impl SupportedVersions {
     pub fn protocol_with(self, other: Option<SupportedVersions>) -> u8 {
         let common = other.map_or(0, |other| other.protocol.newest.min(self.protocol.newest));
         common.clamp(OLDEST_PROTOCOL_VERSION.into(), PROTOCOL_VERSION.into()) as u8
+    }
+
+    /// Returns whether a node with these versions lacks the formats that this build writes.
+    pub fn is_outdated(self) -> bool {
+        self.highest().is_outdated()
     }
 
     /// Returns the highest versions that a cluster with this node can use.
@@ -104,13 +126,18 @@ pub struct ClusterVersions {
 }
 
 impl Default for ClusterVersions {
-    /// Returns the versions of a new cluster.
+    /// Returns the lowest versions of a new cluster.
     fn default() -> ClusterVersions {
-        ClusterVersions { features: 1, program: 0 }
+        ClusterVersions { features: MIN_FEATURE_LEVEL, program: 0 }
     }
 }
 
 impl ClusterVersions {
+    /// Returns whether the feature level must rise before this build can propose commands.
+    pub fn is_outdated(self) -> bool {
+        self.features < MIN_FEATURE_LEVEL
+    }
+
     /// Returns the lower feature level and the lower program version of the two.
     pub fn common(self, other: ClusterVersions) -> ClusterVersions {
         ClusterVersions {

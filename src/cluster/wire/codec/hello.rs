@@ -206,7 +206,8 @@ mod tests {
         ]
         .concat();
         let mut expected = hello();
-        (expected.versions.protocol.newest, expected.versions.features.newest) = (8, 1);
+        expected.versions.protocol = VersionRange { oldest: 8, newest: 8 };
+        expected.versions.features.newest = 1;
         assert_eq!(decoded(&bytes), Ok(expected));
         let named = Hello { cluster_name: Some("x".to_string()), ..hello() };
         assert_eq!(decoded(&encoded(&named)), Ok(named));

@@ -20,6 +20,7 @@
 //! A command that needs a higher feature level than the committed one is not sent, and the later
 //! ones wait behind it. This node may have missed a rise of the level. So the command ends with
 //! `Invalid` only when the state of this node is as new as the command (`engine::freshness`).
+//! While the level of the cluster is outdated, all commands wait for its rise.
 
 mod forward_window;
 
@@ -40,10 +41,10 @@ use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
-use crate::types::operation::{self, Command, Level2, Operation};
+use crate::types::operation::{self, Command, Operation, Position};
 
 use self::forward_window::ForwardWindow;
-use super::{Deadline, Delivery, PendingRequest, RequestState, has_feature_level_2};
+use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// The session is renewed after this number of client entries without a command of its own.
 const RENEW_AFTER: Limit<u64> = Limit::new(SESSION_SPAN / 2, 15..=100);
@@ -512,11 +513,10 @@ impl<T> Commands<T> {
             let is_pending = |seq| self.commands[(seq - floor) as usize].is_some();
             end = self.forward_window.extend(floor, end, is_pending);
         }
-        if self.sent_end >= end {
+        if self.sent_end >= end || !cluster.accepts_operations() {
             return;
         }
         let level = cluster.feature_level();
-        let since = has_feature_level_2(cluster).then_some(self.known_commit);
         let is_pending = |seq: &u64| self.commands[(seq - floor) as usize].is_some();
         let mut previous = (floor..self.sent_end).rev().find(is_pending);
         let mut batch = ProposalBatch::default();
@@ -531,9 +531,9 @@ impl<T> Commands<T> {
                 break;
             }
             let retry = command.may_have_taken_effect;
-            let level_2 =
-                since.map(|since| Level2 { step: previous.map_or(0, |it| seq - it), since });
-            let bytes = command.content.encode(session, seq, floor, level_2, self.last_replied);
+            let step = previous.map_or(0, |it| seq - it);
+            let position = Position { step, since: self.known_commit };
+            let bytes = command.content.encode(session, seq, floor, position, self.last_replied);
             let is_direct = leads && !retry;
             if !batch.operations.is_empty() && (is_direct || !batch.has_room(&bytes, retry)) {
                 room = room.saturating_sub(batch.size_bytes);
@@ -732,23 +732,23 @@ impl CommandProgress {
         session: Index,
         seq: u64,
         floor: u64,
-        level_2: Option<Level2>,
+        position: Position,
         last_replied: u64,
     ) -> Bytes {
         let pinned = self.pinned_since.map(|index| Index(index.get()));
-        let level_2 = level_2.map(|it| Level2 { since: pinned.unwrap_or(it.since), ..it });
+        let position = Position { since: pinned.unwrap_or(position.since), ..position };
         let bytes = match &mut self.body {
             CommandBody::Draft { buf } => {
                 let buf = std::mem::take(buf);
-                operation::encode_command(buf, session, seq, floor, level_2)
+                operation::encode_command(buf, session, seq, floor, position)
             }
             CommandBody::Encoded(bytes) => {
                 let old = decode_command(bytes);
                 let is_unapplied = old.previous().is_some_and(|previous| previous > last_replied);
-                if !is_unapplied || old.step == level_2.map(|fields| fields.step) {
+                if !is_unapplied || old.step == Some(position.step) {
                     return bytes.clone();
                 }
-                operation::encode_command(old.to_buf(bytes), session, seq, floor, level_2)
+                operation::encode_command(old.to_buf(bytes), session, seq, floor, position)
             }
         };
         self.body = CommandBody::Encoded(bytes.clone());
@@ -760,8 +760,8 @@ impl CommandProgress {
         let CommandBody::Encoded(bytes) = &mut self.body else { return };
         let old = decode_command(bytes);
         if let Command { session, seq, floor, step: Some(step), since: Some(_), .. } = old {
-            let level_2 = Some(Level2 { step, since });
-            *bytes = operation::encode_command(old.to_buf(bytes), session, seq, floor, level_2);
+            let position = Position { step, since };
+            *bytes = operation::encode_command(old.to_buf(bytes), session, seq, floor, position);
         }
     }
 }

@@ -1,0 +1,34 @@
+//! The rules for the entries of old logs. A node no longer writes such entries, but a replay must
+//! have the same result as the release that has first applied them.
+//!
+//! Each `feature_level` is that of the cluster at the entry.
+
+use crate::types::operation::Command;
+
+/// Returns whether the generated ids of remote clients are kept in `Clients`. Otherwise they are kept
+/// in `RequestIds`, like the ids of users.
+pub(super) fn has_client_table(feature_level: u32) -> bool {
+    feature_level >= 3
+}
+
+/// Returns whether `Replicated::command_validator` decides about a command. Otherwise each command
+/// that can be decoded is applied.
+pub(super) fn validates_commands(feature_level: u32) -> bool {
+    feature_level >= 3
+}
+
+/// Returns whether the other nodes hash their states in the same way as this build. Otherwise this
+/// node reports no digest, because it would differ for an equal state.
+pub(super) fn has_current_digests(feature_level: u32) -> bool {
+    feature_level >= 3
+}
+
+/// Returns whether a command is applied even after a later one of its session, as at level 1.
+pub(super) fn is_unordered(command: &Command<'_>) -> bool {
+    command.step.is_none()
+}
+
+/// Returns whether the id of a command may use the spare room of `RequestIds`, which level 1 lacks.
+pub(super) fn may_use_spare_room(command: &Command<'_>) -> bool {
+    command.since.is_some()
+}
