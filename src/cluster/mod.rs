@@ -100,7 +100,7 @@ use self::peers::handshake::{
 };
 use self::peers::hints::{explain_refusal, forget_newer_log, on_membership_hint, on_newer_log};
 use self::proposals::Proposals;
-use self::snapshots::{Snapshots, check_received, into_saved, on_fetch_chunk};
+use self::snapshots::{Snapshots, check_received, into_saved};
 use self::splits::Splits;
 use self::stalls::Stalls;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
@@ -491,9 +491,6 @@ impl Cluster {
                 let is_paused = self.pauses_proposals();
                 self.proposals.on_propose(&mut self.cx, node_id, m, is_paused)?;
             }
-            Message::FetchChunk(m) => on_fetch_chunk(cx, node_id, m),
-            // This node has not asked for it.
-            Message::FetchChunkReply(_) => {}
             Message::LogLost(m) => self.lost_log.on_log_lost(cx, node_id, m, now)?,
             Message::Hello(mut m) => {
                 m.wants_join |= may_return(cx, node_id, &m);

@@ -12,10 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-
 use crate::raft::leader::Leader;
-use crate::raft::message::InstallSnapshot;
 use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotSender};
 use crate::raft::{PersistedState, StepError};
 use crate::types::ids::{Index, NodeId, Time};
@@ -25,7 +22,6 @@ use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::context::Context;
 use super::diagnostics::failure::{Failure, InputError};
-use super::wire::message::{FetchChunk, FetchChunkReply, Message};
 
 /// A follower accepts no further chunks while it has to store more than this number of bytes.
 const MAX_UNSTORED_BYTES: Limit<usize> = Limit::new(32 * 1024 * 1024, 0..=2_000);
@@ -179,16 +175,6 @@ pub fn is_sending_latest_snapshot(cx: &Context, now: Time) -> bool {
         let is_latest = progress.sender().is_some_and(|sender| Some(sender.id()) == latest);
         is_latest && cx.raft.is_in_contact(*follower, now)
     })
-}
-
-/// Answers a leader of release d434b643 that searches for the snapshot of its predecessor. After the
-/// empty chunk, it sends its own snapshot.
-pub fn on_fetch_chunk(cx: &mut Context, from: NodeId, m: FetchChunk) {
-    let FetchChunk { term, seq, follower, id, offset, .. } = m;
-    if cx.raft.follows(from, term) {
-        let chunk = InstallSnapshot { term, seq, id, offset, data: Bytes::new().into() };
-        cx.send(from, Message::FetchChunkReply(FetchChunkReply { follower, chunk }));
-    }
 }
 
 /// Checks a snapshot that was received and decoded.

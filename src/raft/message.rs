@@ -156,7 +156,7 @@ pub struct Heartbeat {
     pub leader_commit: Index,
     /// Time since the leader had contact with a majority and with the recipient, in microseconds.
     pub quorum_age_us: u64,
-    /// Only release d434b643 uses this field. Later ones send 0, and ignore it.
+    /// Unused, but part of the format. The sender sets it to 0, and the recipient ignores it.
     pub keep_from: Index,
 }
 

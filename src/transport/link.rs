@@ -14,7 +14,7 @@ use crate::types::ids::{ClusterId, NodeId, NodeInstance, Time};
 use crate::types::membership::versions::OLDEST_PROTOCOL_VERSION;
 use crate::types::message_bytes::MessageBytes;
 
-use super::channel::{ChannelReceiver, ChannelSender, ORDERED_SINCE_VERSION, QueueState};
+use super::channel::{ChannelReceiver, ChannelSender, QueueState};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{DatagramBatch, MAX_GROUP_BYTES};
 use super::datagram_writer::{DatagramWriter, SendContext};
@@ -448,7 +448,7 @@ impl Link {
             DatagramPart::Message(bytes) => return Ok(Some(bytes)),
             DatagramPart::Fragment(fragment) => {
                 let whole = self.receiver.on_fragment(&fragment, now)?;
-                while let Some(message) = self.receiver.pop(now) {
+                while let Some(message) = self.receiver.pop() {
                     completed.push_back(message);
                 }
                 return Ok(whole);
@@ -465,7 +465,7 @@ impl Link {
                 self.group_check.on_answer(answer.number);
                 self.sender.set_peer_buffer((answer.buffer_kib as usize).saturating_mul(1_024));
             }
-            DatagramPart::Probe(_) | DatagramPart::Parity => {}
+            DatagramPart::Probe(_) => {}
         }
         Ok(None)
     }
@@ -479,9 +479,7 @@ impl Link {
             writer.push(&repetition.header, &repetition.bytes, context);
         }
         self.receiver.poll_acks(|part| writer.push(header, part, context));
-        self.sender.poll(header.version >= ORDERED_SINCE_VERSION, now, |head, data| {
-            writer.push_joined(header, (head, &data), context)
-        });
+        self.sender.poll(now, |head, data| writer.push_joined(header, (head, &data), context));
     }
 
     /// Adapts all limits if the maximum length of a datagram has changed, and adds the events that

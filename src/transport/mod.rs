@@ -56,13 +56,13 @@ pub use self::channel::{MAX_LONG_BYTES, QueueState};
 pub use self::link::{PartError, PathEvent, Received, Transport};
 pub use crate::types::encoding::DecodeError;
 
-/// The kind bytes with which release d434b643 sends parities of fragments, and reports their use.
-const KINDS_OF_PARITIES: [u8; 2] = [0x44, 0x45];
+/// The highest kind byte of a message. All higher ones belong to the transport.
+const MAX_MESSAGE_KIND: u8 = 0x3f;
 
 /// One part of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DatagramPart<'a> {
-    /// An unordered message. Its first byte is below `channel::KIND_FRAGMENT_8`.
+    /// An unordered message. Its first byte is at most `MAX_MESSAGE_KIND`.
     Message(&'a [u8]),
     /// A fragment of an ordered message.
     Fragment(Fragment<'a>),
@@ -72,8 +72,6 @@ pub enum DatagramPart<'a> {
     Probe(u64),
     /// The answer to a probe.
     ProbeAnswer(ProbeAnswer),
-    /// Redundant data of release d434b643, which is ignored.
-    Parity,
 }
 
 /// Decodes one part of a frame with this protocol version. The caller checks the version of a
@@ -81,15 +79,12 @@ pub enum DatagramPart<'a> {
 #[inline(always)]
 pub fn decode_part(part: &[u8], version: u8) -> Result<DatagramPart<'_>, DecodeError> {
     match *part.first().ok_or(DecodeError::Empty)? {
-        ..channel::KIND_FRAGMENT_8 => Ok(DatagramPart::Message(part)),
+        ..=MAX_MESSAGE_KIND => Ok(DatagramPart::Message(part)),
         _ if !is_supported(version) => Err(DecodeError::Version),
-        channel::KIND_FRAGMENT | channel::KIND_FRAGMENT_8 => {
-            channel::decode_fragment(part).map(DatagramPart::Fragment)
-        }
+        channel::KIND_FRAGMENT => channel::decode_fragment(part).map(DatagramPart::Fragment),
         channel::KIND_FRAGMENT_ACK => channel::decode_ack(part).map(DatagramPart::FragmentAck),
         path::KIND_PROBE => path::decode_probe(part).map(DatagramPart::Probe),
         path::KIND_PROBE_ANSWER => path::decode_answer(part).map(DatagramPart::ProbeAnswer),
-        kind if KINDS_OF_PARITIES.contains(&kind) => Ok(DatagramPart::Parity),
         _ => Err(DecodeError::Kind),
     }
 }

@@ -7,13 +7,12 @@ use bytes::Bytes;
 
 use crate::cluster::peers::settings::Settings;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
-use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term};
+use crate::types::ids::{ClusterId, Index, NodeInstance, Term};
 use crate::types::liveness::Tags;
 use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
 use crate::types::membership::{ConfChange, MAX_MEMBERS, Membership};
-use crate::types::snapshot::SnapshotMeta;
 
 /// A message with its sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -34,9 +33,6 @@ pub enum Message {
     Raft(RaftMessage),
     /// Commands of clients, forwarded to the leader.
     Propose(Propose),
-    /// Requests a chunk of a snapshot that the leader does not have. Only release d434b643 sends it.
-    FetchChunk(FetchChunk),
-    FetchChunkReply(FetchChunkReply),
     /// Notifies the recipient that it has lost acknowledged entries. If the leader confirms this,
     /// the recipient starts over with an empty log.
     LogLost(LogLost),
@@ -96,8 +92,6 @@ impl Message {
     pub fn term(&self) -> Option<Term> {
         match self {
             Message::Raft(message) => message.term(),
-            Message::FetchChunk(m) => Some(m.term),
-            Message::FetchChunkReply(m) => Some(m.chunk.term),
             Message::LogLost(m) => Some(m.term),
             _ => None,
         }
@@ -109,8 +103,6 @@ impl Message {
         match self {
             Message::Raft(_)
             | Message::Propose(_)
-            | Message::FetchChunk(_)
-            | Message::FetchChunkReply(_)
             | Message::LogLost(_)
             | Message::ConfChange(_)
             | Message::ConfChangeReply(_)
@@ -155,28 +147,6 @@ pub struct Propose {
     pub retry: bool,
     /// The commands.
     pub operations: Vec<Bytes>,
-}
-
-/// Requests a chunk of a snapshot, which the leader passes on to a follower.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct FetchChunk {
-    pub term: Term,
-    /// The `seq` of the chunk; 0 if the leader only asks whether the recipient has the snapshot.
-    pub seq: u64,
-    /// The node that needs the chunk.
-    pub follower: NodeId,
-    pub id: SnapshotMeta,
-    /// The offset and the length of the chunk, in bytes.
-    pub offset: u64,
-    pub length: u64,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct FetchChunkReply {
-    /// The node that needs the chunk.
-    pub follower: NodeId,
-    /// The requested chunk. Its data is empty if the sender does not have the snapshot.
-    pub chunk: InstallSnapshot,
 }
 
 /// Notifies the recipient that it has lost acknowledged entries.

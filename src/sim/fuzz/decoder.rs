@@ -127,7 +127,7 @@ fn check_datagram(datagram: &[u8]) {
 fn check_part(bytes: &[u8]) {
     let mut reencoded = Vec::new();
     match decode_part(bytes, PROTOCOL_VERSION) {
-        Err(_) | Ok(DatagramPart::Parity) => return,
+        Err(_) => return,
         Ok(DatagramPart::Message(_)) => {
             let Ok(message) = codec::decode_message(bytes) else { return };
             codec::encode_message(&message, &mut reencoded);

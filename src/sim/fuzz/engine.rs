@@ -255,7 +255,7 @@ impl Attack {
         let id = feed.number(&[1]);
         let fragment = Fragment {
             id,
-            oldest: feed.flag().then_some(id),
+            oldest: if feed.flag() { id } else { 0 },
             order: feed.number(&[1]),
             total_bytes,
             fragment_bytes: fragment_bytes as u64,

@@ -10,7 +10,7 @@ use crate::cluster::wire::message::{
     Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Hello,
     LogSummary, MembershipHint, Permit, RemovedNotice,
 };
-use crate::cluster::wire::message::{FetchChunk, FetchChunkReply, LogLost, Message, Propose};
+use crate::cluster::wire::message::{LogLost, Message, Propose};
 use crate::raft::message::{
     AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
     InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex,
@@ -59,7 +59,7 @@ pub(crate) fn message_of(choices: &[u8]) -> Message {
 
 /// Returns a message of any kind.
 pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
-    let kind = feed.below(26);
+    let kind = feed.below(24);
     let mut number = || feed.number(&known.numbers);
     match kind {
         0 => hello(feed),
@@ -115,15 +115,6 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             index: Index(number()),
         })),
         13 => Message::Raft(RaftMessage::InstallSnapshot(chunk(feed, known))),
-        24 => {
-            let InstallSnapshot { term, seq, id, offset, data } = chunk(feed, known);
-            let (follower, length) = (member_id(feed, known), data.length());
-            Message::FetchChunk(FetchChunk { term, seq, follower, id, offset, length })
-        }
-        25 => {
-            let (follower, chunk) = (member_id(feed, known), chunk(feed, known));
-            Message::FetchChunkReply(FetchChunkReply { follower, chunk })
-        }
         14 => {
             let (term, seq, id) = (Term(number()), number(), snapshot_id(feed, known));
             let received = feed.number(&known.numbers);
@@ -202,12 +193,6 @@ fn chunk(feed: &mut Feed<'_>, known: &Known) -> InstallSnapshot {
         offset,
         data: Bytes::copy_from_slice(feed.take(length)).into(),
     }
-}
-
-/// Returns the node id of a member, or 0.
-fn member_id(feed: &mut Feed<'_>, known: &Known) -> NodeId {
-    let member = known.members.get(feed.below(known.members.len() + 1));
-    member.and_then(|member| member.node_id).unwrap_or_default()
 }
 
 fn snapshot_id(feed: &mut Feed<'_>, known: &Known) -> SnapshotMeta {

@@ -15,21 +15,20 @@ const MAX_STEPS: usize = 400;
 /// Maximum number of parts in transit, in both directions together.
 const MAX_IN_TRANSIT: usize = 64;
 
-/// Sends messages through a sender and a receiver, in either protocol version. Fragments and
+/// Sends messages through a sender and a receiver. Fragments and
 /// acknowledgements are delayed, lost, duplicated and reordered. The first bytes decide whether an
 /// attacker adds forged ones. The test asserts the following:
 ///
 /// - The receiver respects its limit for memory. In the end, both sides are empty.
 /// - The sender never asks to be polled in a busy loop.
 /// - Without an attacker, each delivered message is one that was sent.
-/// - If nothing has timed out either, all messages arrive that were not cancelled. In the ordered
-///   version they arrive in order, and only once unless the path has shrunk.
+/// - If nothing has timed out either, all messages arrive that were not cancelled. They arrive
+///   in order, and only once unless the path has shrunk.
 pub fn reassembler(input: &[u8]) {
     let mut feed = Feed::new(input);
     let mut test = ChannelTest {
         sender: ChannelSender::new(PART_BYTES[0], 75_000, 1),
         receiver: ChannelReceiver::default(),
-        is_ordered: feed.below(4) > 0,
         has_attacker: feed.below(3) == 0,
         part_bytes: PART_BYTES[0],
         now: Time(0),
@@ -50,7 +49,6 @@ pub fn reassembler(input: &[u8]) {
 struct ChannelTest {
     sender: ChannelSender,
     receiver: ChannelReceiver,
-    is_ordered: bool,
     has_attacker: bool,
     part_bytes: usize,
     now: Time,
@@ -105,7 +103,7 @@ impl ChannelTest {
         self.receiver.expire(self.now);
         self.receiver.poll_acks(|part| self.in_transit.push(part.to_vec()));
         self.sender.update(self.now);
-        self.sender.poll(self.is_ordered, self.now, |head, data| {
+        self.sender.poll(self.now, |head, data| {
             let mut part = head.to_vec();
             data.append_to(&mut part);
             assert!(part.len() <= self.part_bytes, "a part has {} bytes", part.len());
@@ -125,7 +123,7 @@ impl ChannelTest {
         if let Ok(Some(message)) = self.receiver.on_fragment(&fragment, self.now) {
             self.record(message);
         }
-        while let Some(message) = self.receiver.pop(self.now) {
+        while let Some(message) = self.receiver.pop() {
             self.record(&message);
         }
         assert!(self.receiver.reserved_bytes() <= MAX_LONG_BYTES);
@@ -142,7 +140,7 @@ impl ChannelTest {
     /// Sends the same fragment for several messages.
     fn forge_fragments(&mut self, feed: &mut Feed<'_>) {
         let first = feed.number(&[self.sender.next_id()]);
-        let oldest = feed.flag().then(|| first.saturating_sub(feed.number(&[0])));
+        let oldest = first.saturating_sub(feed.number(&[0]));
         let fragment_bytes = (MIN_FRAGMENT_BYTES + 8 * feed.below(64)) as u64;
         let total_bytes = feed.number(&[fragment_bytes, 4 * fragment_bytes, MAX_LONG_BYTES as u64]);
         let (order, index) = (feed.number(&[1]), feed.number(&[0]));
@@ -186,14 +184,9 @@ impl ChannelTest {
         let firsts = delivered.iter().enumerate().filter(|(at, it)| !delivered[..*at].contains(it));
         let firsts = Vec::from_iter(firsts.map(|(_, number)| *number));
         let has_shrunk = self.part_bytes < PART_BYTES[0];
-        if self.is_ordered {
-            assert!(firsts.is_sorted(), "wrong order: {delivered:?}");
-            assert!(has_shrunk || firsts == *delivered, "repetitions: {delivered:?}");
-        }
-        // In version 8, a message may still wait for an earlier one that was dropped.
-        if self.is_ordered || self.cancelled == 0 && !has_shrunk {
-            let is_complete = (self.cancelled..self.sent.len()).all(|it| firsts.contains(&it));
-            assert!(is_complete, "of {} messages, only {delivered:?} arrived", self.sent.len());
-        }
+        assert!(firsts.is_sorted(), "wrong order: {delivered:?}");
+        assert!(has_shrunk || firsts == *delivered, "repetitions: {delivered:?}");
+        let is_complete = (self.cancelled..self.sent.len()).all(|it| firsts.contains(&it));
+        assert!(is_complete, "of {} messages, only {delivered:?} arrived", self.sent.len());
     }
 }

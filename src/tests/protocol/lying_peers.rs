@@ -12,9 +12,7 @@ use super::world::{MS, Plan, World};
 use crate::cluster::Cluster;
 use crate::cluster::wire::codec;
 use crate::cluster::wire::message::*;
-use crate::cluster::wire::message::{
-    Envelope, FetchChunk, FetchChunkReply, LogLost, Message, Propose,
-};
+use crate::cluster::wire::message::{Envelope, LogLost, Message, Propose};
 use crate::cluster::wire::outbox::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
@@ -118,12 +116,6 @@ impl Attack {
         own.filter(|_| self.below(2) == 0).unwrap_or(large)
     }
 
-    fn fetched_chunk(&mut self, term: Term, seq: u64) -> FetchChunkReply {
-        let (id, follower) = (self.snapshot_id(), self.node_id());
-        let (offset, data) = (self.below(id.length + 1), vec![0; self.below(4) as usize].into());
-        FetchChunkReply { follower, chunk: InstallSnapshot { term, seq, id, offset, data } }
-    }
-
     fn request(&mut self) -> ConfChangeRequest {
         if let Some(request) = self.request.take().filter(|request| request.permit.is_some()) {
             return request;
@@ -169,12 +161,6 @@ impl Attack {
                 quorum_age_us: 0,
                 keep_from: index,
             }),
-            18 => {
-                let FetchChunkReply { follower, chunk } = self.fetched_chunk(term, seq);
-                let (id, offset, length) = (chunk.id, chunk.offset, chunk.data.length());
-                let request = FetchChunk { term, seq, follower, id, offset, length };
-                return Message::FetchChunk(request);
-            }
             16 | 17 => RaftMessage::CommitNotice(CommitNotice { term, leader_commit }),
             _ => {
                 let prev_log_term = self.node.raft().log().term_at(index).unwrap_or(term);
@@ -206,10 +192,7 @@ impl Attack {
                 let reply = HeartbeatReply { term, seq, matched, verified, full, stalled: !full };
                 return RaftMessage::HeartbeatReply(reply).into();
             }
-            16 | 17 => {
-                return Message::FetchChunkReply(self.fetched_chunk(term, seq));
-            }
-            9 | 10 | 18 | 19 => {
+            9 | 10 | 16..=19 => {
                 let id = self.snapshot_id();
                 let received = self.below(id.length + 2);
                 let reply = InstallSnapshotReply { term, seq, id, received };

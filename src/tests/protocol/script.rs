@@ -425,12 +425,6 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         Message::Raft(RaftMessage::InstallSnapshotReply(m)) => {
             format!("term {} snapshot {}@{} has {}", m.term, m.id.index, m.id.term, m.received)
         }
-        Message::FetchChunk(m) => {
-            format!("term {} bytes from {}", m.term, m.offset)
-        }
-        Message::FetchChunkReply(m) => {
-            format!("{} bytes", m.chunk.data.length())
-        }
         Message::Raft(RaftMessage::TimeoutNow(m)) => format!("term {}", m.term),
         Message::MembershipHint(_) | Message::NewerLog(_) => return None,
         Message::Removed(m) => format!("at {}", m.index),

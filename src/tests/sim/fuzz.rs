@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::sim::fuzz::{cluster, config, decoder, engine, message_gen, message_of, reassembler};
-use crate::transport::channel::{KIND_FRAGMENT_8, KIND_FRAGMENT_ACK};
+use crate::transport::channel::{KIND_FRAGMENT, KIND_FRAGMENT_ACK};
 use crate::transport::frame::{FrameWriter, Header};
 use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
@@ -81,10 +81,11 @@ fn part_of(rng: &mut Rng) -> Vec<u8> {
         // An entry that contains its term, although the term may have to be omitted.
         3 => return vec![7, 7, 1, 1, 1, 1, 1, 4, 6 + below(rng, 2) as u8],
         4 => {
-            let kind = [KIND_FRAGMENT_8, KIND_FRAGMENT_ACK][below(rng, 2)];
+            let kind = [KIND_FRAGMENT, KIND_FRAGMENT_ACK][below(rng, 2)];
             let mut part = vec![kind, 1, 0xac, 0x02, 0xac, 0x02, 0];
-            if kind == KIND_FRAGMENT_8 {
-                part.resize(7 + 300, 0x5a);
+            if kind == KIND_FRAGMENT {
+                part.splice(2..2, [0, 1]);
+                part.resize(9 + 300, 0x5a);
             } else {
                 part.truncate(1 + 3 + below(rng, 4));
             }

@@ -4,7 +4,7 @@ use super::*;
 use crate::transport::congestion::memory_bytes;
 
 fn on_path(bytes_per_second: u64, round_trip_ms: u64, queue_ms: u64) -> Pair {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.uplink = Bottleneck::new(bytes_per_second, queue_ms * MILLISECOND);
     pair.faults.set_delay(round_trip_ms * MILLISECOND / 2, round_trip_ms * MILLISECOND / 2);
     pair

@@ -9,7 +9,7 @@ use crate::types::encoding::DecodeError;
 
 fn first_fragment(id: u64, total_bytes: usize) -> Fragment<'static> {
     let (total_bytes, bytes) = (total_bytes as u64, &[7; 500]);
-    Fragment { id, oldest: Some(1), order: id, total_bytes, fragment_bytes: 500, index: 0, bytes }
+    Fragment { id, oldest: 1, order: id, total_bytes, fragment_bytes: 500, index: 0, bytes }
 }
 
 fn sender_with(length: usize) -> ChannelSender {
@@ -22,7 +22,7 @@ fn sender_with(length: usize) -> ChannelSender {
 fn poll(sender: &mut ChannelSender, now: u64) -> Vec<(u64, u64)> {
     let mut sent = Vec::new();
     sender.update(Time(now));
-    sender.poll(true, Time(now), |head, data| {
+    sender.poll(Time(now), |head, data| {
         let mut part = head.to_vec();
         data.append_to(&mut part);
         let fragment = decode_fragment(&part).expect("a fragment");
@@ -105,7 +105,7 @@ fn lost_probes_do_not_keep_the_window_closed() {
 #[test]
 fn an_abandoned_message_does_not_count_as_arriving() {
     let mut receiver = ChannelReceiver::default();
-    let fragment = Fragment { oldest: None, ..first_fragment(1, 1_000) };
+    let fragment = first_fragment(1, 1_000);
     assert_eq!(receiver.on_fragment(&fragment, Time(7)), Ok(None));
     assert_eq!(
         [100_000, SECOND].map(|now| receiver.arriving_since(Time(now))),

@@ -17,23 +17,21 @@ fn send_partly(pair: &mut Pair, message: &[u8]) {
 /// the message, or mix it with another one.
 #[test]
 fn messages_are_not_mixed_if_a_peer_moves_and_returns() {
-    for version in VERSIONS {
-        let mut pair = Pair::new(version, 1);
-        for (number, site) in [1, 2, 1, 3].into_iter().enumerate() {
-            pair.addresses[1] = address(site);
-            pair.send(&message(number, 3_000));
-            pair.run_until_idle(SECOND);
-            assert!(pair.received == [message(number, 3_000)], "version {version}, move {number}");
-            pair.received.clear();
-            send_partly(&mut pair, &message(100, 3_000));
-            pair.now += SECOND;
-        }
+    let mut pair = Pair::new(1);
+    for (number, site) in [1, 2, 1, 3].into_iter().enumerate() {
+        pair.addresses[1] = address(site);
+        pair.send(&message(number, 3_000));
+        pair.run_until_idle(SECOND);
+        assert!(pair.received == [message(number, 3_000)], "move {number}");
+        pair.received.clear();
+        send_partly(&mut pair, &message(100, 3_000));
+        pair.now += SECOND;
     }
 }
 
 #[test]
 fn the_messages_of_a_restarted_sender_are_not_mixed_with_earlier_ones() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     send_partly(&mut pair, &message(0, 3_000));
     pair.instances[0].boot_id = BootId(2);
     pair.nodes[0] = transport(pair.instances[0], 0, 8 << 20);
@@ -44,7 +42,7 @@ fn the_messages_of_a_restarted_sender_are_not_mixed_with_earlier_ones() {
 
 #[test]
 fn messages_to_an_address_that_the_peer_has_left_are_dropped() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 100_000));
     let mut batches = Vec::new();
     pair.nodes[0].finish(CLUSTER, [(address(1), None)].into_iter(), Time(0), &mut batches);
@@ -54,7 +52,7 @@ fn messages_to_an_address_that_the_peer_has_left_are_dropped() {
 
 #[test]
 fn fragments_of_an_unverified_sender_take_no_memory() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 3_000));
     let batches = pair.take_batches(0);
     let mut datagram = datagrams(&batches).next().expect("a datagram").1.to_vec();
@@ -67,7 +65,7 @@ fn fragments_of_an_unverified_sender_take_no_memory() {
 /// A former member had the same address, and is still a verified peer. It would not answer.
 #[test]
 fn probes_are_sent_to_the_receiver_of_long_datagrams() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 1_000));
     let peers = [(address(1), Some(instance(2))), (address(1), Some(instance(1)))];
     let mut batches = Vec::new();
@@ -83,7 +81,7 @@ fn probes_are_sent_to_the_receiver_of_long_datagrams() {
 /// The system forwards or drops the datagrams of a batch together.
 #[test]
 fn each_probe_is_sent_in_a_batch_of_its_own() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 1_000));
     pair.take_batches(0);
     pair.now = 60 * MILLISECOND;
@@ -93,7 +91,7 @@ fn each_probe_is_sent_in_a_batch_of_its_own() {
 
 #[test]
 fn a_flood_of_probes_gets_a_limited_number_of_answers() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     for number in 0..1_000 {
         let (mut frame, mut probe) = (FrameWriter::new(), Vec::new());
         put_probe(number, 8, &mut probe);
@@ -108,7 +106,7 @@ fn a_flood_of_probes_gets_a_limited_number_of_answers() {
 #[test]
 fn only_a_congested_link_repeats_an_unordered_message() {
     let copies = [(false, true), (true, false), (true, true)].map(|(has_losses, repeat)| {
-        let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+        let mut pair = Pair::new(1);
         pair.uplink = Bottleneck::new(1_000_000, u64::MAX);
         pair.faults.loss_permille = if has_losses { 100 } else { 0 };
         pair.send(&message(0, 1_000_000));

@@ -22,12 +22,11 @@ use crate::transport::path::DatagramLimits;
 use crate::transport::testing::{datagrams, open};
 use crate::transport::{DatagramPart, QueueState, Received, Transport, decode_part};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance, Time};
-use crate::types::membership::versions::{OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION};
+use crate::types::membership::versions::PROTOCOL_VERSION;
 
 const CLUSTER: ClusterId = ClusterId(1);
 const DATAGRAM_BYTES: usize = 1_400;
 const ELECTION_TIMEOUT_US: u64 = 150 * MILLISECOND;
-const VERSIONS: [u8; 2] = [OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION];
 
 fn instance(node: usize) -> NodeInstance {
     NodeInstance { node_id: NodeId(node as u64 + 1), boot_id: BootId(1) }
@@ -62,7 +61,6 @@ struct Pair {
     instances: [NodeInstance; 2],
     /// Where each node is verified.
     addresses: [SocketAddr; 2],
-    version: u8,
     now: u64,
     /// The link that node 0 sends on.
     uplink: Bottleneck,
@@ -80,14 +78,13 @@ struct Pair {
 
 impl Pair {
     /// Creates a fast path with round trips of 2 ms.
-    fn new(version: u8, seed: u64) -> Pair {
+    fn new(seed: u64) -> Pair {
         let mut faults = Faults::NONE;
         faults.set_delay(MILLISECOND, MILLISECOND);
         Pair {
             nodes: [0, 1].map(|node| transport(instance(node), node, 8 << 20)),
             instances: [0, 1].map(instance),
             addresses: [0, 1].map(address),
-            version,
             now: 0,
             uplink: Bottleneck::new(100_000_000, u64::MAX),
             network: SimNetwork::new(SimRng::new(seed)),
@@ -102,7 +99,7 @@ impl Pair {
 
     fn header(&self) -> Header {
         let [from, to] = self.instances;
-        Header { version: self.version, cluster: CLUSTER, from, to }
+        Header { version: PROTOCOL_VERSION, cluster: CLUSTER, from, to }
     }
 
     fn send(&mut self, message: &[u8]) {

@@ -16,8 +16,8 @@ fn send_mixed(pair: &mut Pair, count: usize) -> Vec<Vec<u8>> {
     messages
 }
 
-fn with_faults(version: u8, seed: u64, loss_permille: u32) -> Pair {
-    let mut pair = Pair::new(version, seed);
+fn with_faults(seed: u64, loss_permille: u32) -> Pair {
+    let mut pair = Pair::new(seed);
     pair.faults.loss_permille = loss_permille;
     (pair.faults.duplicate_permille, pair.faults.delay_permille) = (100, 100);
     pair.faults.max_extra_delay = Duration::from_millis(20);
@@ -26,20 +26,18 @@ fn with_faults(version: u8, seed: u64, loss_permille: u32) -> Pair {
 
 #[test]
 fn nothing_is_sent_twice_without_a_loss() {
-    for version in VERSIONS {
-        let mut pair = Pair::new(version, 1);
-        let sent = send_mixed(&mut pair, 60);
-        pair.run_until_idle(SECOND);
-        assert!(pair.received == sent);
-        assert_eq!(pair.fragment_bytes, sent.iter().map(Vec::len).sum::<usize>());
-    }
+    let mut pair = Pair::new(1);
+    let sent = send_mixed(&mut pair, 60);
+    pair.run_until_idle(SECOND);
+    assert!(pair.received == sent);
+    assert_eq!(pair.fragment_bytes, sent.iter().map(Vec::len).sum::<usize>());
 }
 
 /// Pitfall wrong-reassembly.
 #[test]
 fn messages_arrive_in_order_although_datagrams_are_lost_copied_and_reordered() {
     for (seed, loss_permille) in (0..12).zip([10, 100, 500].into_iter().cycle()) {
-        let mut pair = with_faults(PROTOCOL_VERSION, seed, loss_permille);
+        let mut pair = with_faults(seed, loss_permille);
         let sent = send_mixed(&mut pair, 36);
         pair.run_until_idle(100 * SECOND);
         assert!(pair.received == sent, "seed {seed}");
@@ -47,20 +45,8 @@ fn messages_arrive_in_order_although_datagrams_are_lost_copied_and_reordered() {
 }
 
 #[test]
-fn messages_of_version_8_arrive_once_in_some_order() {
-    for (seed, loss_permille) in (0..12).zip([10, 100, 500].into_iter().cycle()) {
-        let mut pair = with_faults(OLDEST_PROTOCOL_VERSION, seed, loss_permille);
-        let mut sent = send_mixed(&mut pair, 36);
-        pair.run_until_idle(100 * SECOND);
-        sent.sort();
-        pair.received.sort();
-        assert!(pair.received == sent, "seed {seed}");
-    }
-}
-
-#[test]
 fn only_the_lost_fragments_are_sent_again() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.faults.loss_permille = 50;
     pair.send(&message(0, 1_000_000));
     pair.run_until_idle(10 * SECOND);
@@ -70,22 +56,20 @@ fn only_the_lost_fragments_are_sent_again() {
 /// The receiver has a part of the first message, and would wait for the rest.
 #[test]
 fn the_channel_continues_after_cancelled_messages() {
-    for version in VERSIONS {
-        let mut pair = Pair::new(version, 1);
-        pair.send(&message(0, 1_000_000));
-        pair.send(&message(1, 100));
-        pair.run_for(5 * MILLISECOND);
-        pair.nodes[0].cancel_all();
-        pair.run_for(SECOND);
-        pair.send(&message(2, 3_000));
-        pair.run_until_idle(SECOND);
-        assert!(pair.received == [message(2, 3_000)], "version {version}");
-    }
+    let mut pair = Pair::new(1);
+    pair.send(&message(0, 1_000_000));
+    pair.send(&message(1, 100));
+    pair.run_for(5 * MILLISECOND);
+    pair.nodes[0].cancel_all();
+    pair.run_for(SECOND);
+    pair.send(&message(2, 3_000));
+    pair.run_until_idle(SECOND);
+    assert!(pair.received == [message(2, 3_000)]);
 }
 
 #[test]
 fn a_link_gives_up_after_ten_seconds_and_works_again_later() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 1_000_000));
     pair.run_for(5 * MILLISECOND);
     pair.network.disconnect(0, 1);
@@ -103,7 +87,7 @@ fn a_link_gives_up_after_ten_seconds_and_works_again_later() {
 
 #[test]
 fn a_message_is_split_again_if_the_system_rejects_its_datagrams() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 1_000_000));
     pair.send(&message(1, 10));
     pair.run_for(5 * MILLISECOND);
@@ -115,7 +99,7 @@ fn a_message_is_split_again_if_the_system_rejects_its_datagrams() {
 
 #[test]
 fn an_unordered_message_overtakes_the_queue() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     pair.send(&message(0, 1_000_000));
     let header = pair.header();
     pair.nodes[0].send_unordered(address(1), header, &message(1, 10), false, Time(0));
@@ -125,7 +109,7 @@ fn an_unordered_message_overtakes_the_queue() {
 
 #[test]
 fn a_long_unordered_message_is_sent_in_fragments() {
-    let mut pair = Pair::new(PROTOCOL_VERSION, 1);
+    let mut pair = Pair::new(1);
     let header = pair.header();
     pair.nodes[0].send_unordered(address(1), header, &message(0, 9_000), false, Time(0));
     pair.run_until_idle(SECOND);

@@ -1,4 +1,4 @@
-//! The formats of the parts of a datagram, in all versions.
+//! The formats of the parts of a datagram.
 
 use std::path::Path;
 use std::{env, fs};
@@ -30,7 +30,7 @@ proptest! {
 }
 
 /// Nodes of different versions exchange `Hello` messages, to find out which versions they have in
-/// common.
+/// common. The previous release puts the number 8 into its frames to peers that it has not verified.
 #[test]
 fn only_a_hello_is_decoded_in_every_version() {
     let hello = encoded(&Message::Hello(Hello { name: "a".to_string(), ..Hello::default() }));
@@ -38,22 +38,20 @@ fn only_a_hello_is_decoded_in_every_version() {
     let ack = [channel::KIND_FRAGMENT_ACK, 1, 1, 1, 1];
     for version in 0..=u8::MAX {
         assert!(decode_part(&hello, version).is_ok() && check_version(&hello, version).is_ok());
-        assert_eq!(check_version(&other, version).is_ok(), VERSIONS.contains(&version));
-        assert_eq!(decode_part(&ack, version).is_ok(), VERSIONS.contains(&version));
+        assert_eq!(check_version(&other, version).is_ok(), [8, 9].contains(&version));
+        assert_eq!(decode_part(&ack, version).is_ok(), [8, 9].contains(&version));
     }
 }
 
 #[test]
 fn a_fragment_has_the_documented_format() {
     let (total_bytes, fragment_bytes, bytes) = (1_001, 500, &[7][..]);
-    for (oldest, hex) in [(None, "400309e907f4030207"), (Some(1), "46030209e907f4030207")] {
-        let fragment =
-            Fragment { id: 3, oldest, order: 9, total_bytes, fragment_bytes, index: 2, bytes };
-        let mut part = Vec::new();
-        channel::put_fragment(&fragment, &mut part);
-        assert_eq!(HEXLOWER.encode(&part), hex);
-        assert_eq!(channel::decode_fragment(&part), Ok(fragment));
-    }
+    let fragment =
+        Fragment { id: 3, oldest: 1, order: 9, total_bytes, fragment_bytes, index: 2, bytes };
+    let mut part = Vec::new();
+    channel::put_fragment(&fragment, &mut part);
+    assert_eq!(HEXLOWER.encode(&part), "46030209e907f4030207");
+    assert_eq!(channel::decode_fragment(&part), Ok(fragment));
 }
 
 #[test]
@@ -62,6 +60,7 @@ fn inconsistent_fragments_and_acknowledgements_are_refused() {
         ("an oldest id below 0", "46030409e907f4030207"),
         ("an index after the end", "46030209e907f4030307"),
         ("too much data", "46030209e907f403020707"),
+        ("a fragment of version 8", "400309e907f4030207"),
         ("tiny fragments", "4603020902010107"),
         ("a bitmap that ends with 0", "410302090100"),
     ];
@@ -79,7 +78,7 @@ fn sample_parts() -> Vec<Vec<u8>> {
         let choices = std::iter::once(number).chain((1..200).map(|_| rng.next() as u8));
         encoded(&message_of(&Vec::from_iter(choices)))
     }));
-    let (oldest, total_bytes, fragment_bytes, bytes) = (Some(1), 1_001, 500, &[7][..]);
+    let (oldest, total_bytes, fragment_bytes, bytes) = (1, 1_001, 500, &[7][..]);
     let fragment =
         Fragment { id: 3, oldest, order: 9, total_bytes, fragment_bytes, index: 2, bytes };
     let ack = FragmentAck { id: 3, number: 2, newest_order: 9, prefix: 1, following: &[0b101] };
@@ -92,26 +91,34 @@ fn sample_parts() -> Vec<Vec<u8>> {
     parts
 }
 
+/// The version of the release from which a rolling upgrade works.
+const PREVIOUS_VERSION: &str = "0.1.1";
+/// The kinds of the messages that this release can encode, but sends only to older ones.
+const UNUSED_KINDS: [u8; 2] = [25, 26];
+
 /// Each line of `tests/released/VERSION/parts.txt` contains a part of a datagram that this version
 /// can send: its bytes and its content. With `UPDATE_GOLDENFILES=1`, the test creates the file of
 /// the current version if it is missing, and updates the texts after a field was renamed.
 #[test]
-fn datagrams_of_all_released_versions_can_be_decoded() {
+fn datagrams_of_the_previous_release_can_be_decoded() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
-    let current = released.join(env!("CARGO_PKG_VERSION")).join("parts.txt");
+    let [previous, current] =
+        [PREVIOUS_VERSION, env!("CARGO_PKG_VERSION")].map(|it| released.join(it).join("parts.txt"));
     let updates = env::var_os("UPDATE_GOLDENFILES").is_some();
     if updates && !current.exists() {
         let lines = sample_parts().into_iter().map(|part| HEXLOWER.encode(&part));
         fs::write(&current, Vec::from_iter(lines).join("\n")).expect("a writable directory");
     }
-    for version in fs::read_dir(released).expect("the versions") {
-        let path = version.expect("a directory").path().join("parts.txt");
+    for path in [previous].into_iter().chain(current.exists().then_some(current)) {
         let stored = fs::read_to_string(&path).expect("the parts of this version");
         let mut decoded = String::new();
         for line in stored.lines() {
             let hex = line.split(' ').next().unwrap_or_default();
             let bytes = HEXLOWER.decode(hex.as_bytes()).expect("hexadecimal digits");
-            decoded += &match decode_part(&bytes, OLDEST_PROTOCOL_VERSION).expect(line) {
+            decoded += &match decode_part(&bytes, PROTOCOL_VERSION).expect(line) {
+                DatagramPart::Message([kind, ..]) if UNUSED_KINDS.contains(kind) => {
+                    format!("{line}\n")
+                }
                 DatagramPart::Message(bytes) => {
                     format!("{hex} Message({:?})\n", decode_message(bytes).expect(line))
                 }

@@ -10,7 +10,6 @@
 //! ```text
 //!   fragment          1 kind 0x46, n message id, n message id - oldest id, n order, n total bytes,
 //!                     n fragment bytes, n index, then the data up to the end of the part
-//!     in version 8    1 kind 0x40, then the same without the oldest id
 //!   acknowledgement   1 kind 0x41, n message id, n number, n newest order, n prefix,
 //!                     then 0 to 256 bytes of bitmap up to the end of the part
 //! ```
@@ -47,12 +46,8 @@ use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::limit::Limit;
 
-/// The first protocol version whose fragments contain the oldest id.
-pub const ORDERED_SINCE_VERSION: u8 = 9;
 /// Kind byte of a fragment.
 pub const KIND_FRAGMENT: u8 = 0x46;
-/// Kind byte of a fragment of version 8. Messages have smaller kind bytes.
-pub const KIND_FRAGMENT_8: u8 = 0x40;
 /// Kind byte of an acknowledgement of fragments.
 pub const KIND_FRAGMENT_ACK: u8 = 0x41;
 
@@ -78,8 +73,8 @@ pub(crate) const MAX_AHEAD: Limit<u64> = Limit::new(8 * MAX_BITMAP_BYTES as u64,
 pub struct Fragment<'a> {
     /// The message that this fragment belongs to.
     pub id: u64,
-    /// The oldest message that the sender still has, at most `id`. `None` in version 8.
-    pub oldest: Option<u64>,
+    /// The oldest message that the sender still has, at most `id`.
+    pub oldest: u64,
     /// Number of this transmission among those of all fragments, from 1 on.
     pub order: u64,
     /// Length of the complete message in bytes, at least 1.
@@ -120,12 +115,8 @@ impl FragmentAck<'_> {
 #[inline]
 pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
     let Fragment { id, oldest, order, total_bytes, fragment_bytes, index, .. } = *fragment;
-    out.push(if oldest.is_some() { KIND_FRAGMENT } else { KIND_FRAGMENT_8 });
-    put_varint(out, id);
-    if let Some(oldest) = oldest {
-        put_varint(out, id - oldest);
-    }
-    for number in [order, total_bytes, fragment_bytes, index] {
+    out.push(KIND_FRAGMENT);
+    for number in [id, id - oldest, order, total_bytes, fragment_bytes, index] {
         put_varint(out, number);
     }
     out.extend_from_slice(fragment.bytes);
@@ -135,12 +126,11 @@ pub fn put_fragment(fragment: &Fragment<'_>, out: &mut Vec<u8>) {
 #[inline(always)]
 pub fn decode_fragment(part: &[u8]) -> Result<Fragment<'_>, DecodeError> {
     let mut cursor = Reader::over(part);
-    let (kind, id) = (cursor.u8()?, cursor.varint()?);
-    let oldest = match kind {
-        KIND_FRAGMENT => Some(id.checked_sub(cursor.varint()?).ok_or(DecodeError::Malformed)?),
-        KIND_FRAGMENT_8 => None,
-        _ => return Err(DecodeError::Kind),
-    };
+    if cursor.u8()? != KIND_FRAGMENT {
+        return Err(DecodeError::Kind);
+    }
+    let id = cursor.varint()?;
+    let oldest = id.checked_sub(cursor.varint()?).ok_or(DecodeError::Malformed)?;
     let fragment = Fragment {
         id,
         oldest,

@@ -1,9 +1,6 @@
 //! Reassembles the messages of the channel from one instance of a peer, and puts them in order.
-//!
-//! A fragment of version 8 does not show which messages the sender still has, and the ids may have
-//! gaps. Such a message waits only for earlier ones that have started to arrive.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -16,10 +13,8 @@ use super::{Fragment, FragmentAck, MAX_AHEAD, MAX_LONG_BYTES, MAX_MESSAGES, TIME
 /// Maximum number of acknowledgements that wait. Further messages are acknowledged when their
 /// fragments are sent again.
 const MAX_ACKS: Limit<usize> = Limit::new(MAX_MESSAGES, 1..=9);
-/// Number of delivered messages of version 8 that are remembered, to recognize late copies.
-const MAX_DELIVERED: Limit<usize> = Limit::new(192, 1..=7);
-/// A message of version 8 no longer holds back later ones if no new fragment of it has arrived for
-/// this time, in microseconds. The sender may have dropped it.
+/// A message no longer counts as arriving if no new fragment of it has arrived for this time, in
+/// microseconds. The sender may have dropped it.
 const MAX_PAUSE_US: u64 = 500_000;
 
 /// The received fragments of one message.
@@ -84,10 +79,8 @@ pub struct ChannelReceiver {
     messages: BTreeMap<u64, Incoming>,
     /// Their total length when they are complete.
     pub(in crate::transport) reserved_bytes: usize,
-    /// The id of the next message to deliver. `None` while the fragments have version 8.
-    next_id: Option<u64>,
-    /// The last messages of version 8 that were delivered.
-    delivered: VecDeque<u64>,
+    /// The id of the next message to deliver. If it is 0, the next fragment determines it.
+    next_id: u64,
     /// When a fragment of an undelivered message last arrived.
     progress_at: Time,
     /// Sorted by id.
@@ -121,11 +114,10 @@ impl ChannelReceiver {
             }
             message.store(fragment, now);
             self.progress_at = message.progress_at;
-        } else if self.next_id.map_or_else(|| !self.delivered.contains(&id), |next| id >= next) {
-            let is_next = self.next_id.map_or(self.messages.is_empty(), |next| id == next);
-            if is_next && fragment.bytes.len() == total_bytes {
+        } else if id >= self.next_id {
+            if id == self.next_id && fragment.bytes.len() == total_bytes {
                 whole = Some(fragment.bytes);
-                self.on_delivered(id);
+                self.next_id = id.saturating_add(1);
             } else {
                 self.insert(id, total_bytes, fragment_bytes, now).store(fragment, now);
             }
@@ -137,11 +129,11 @@ impl ChannelReceiver {
 
     /// Drops the messages before the oldest one that the sender still has.
     #[inline]
-    fn skip_to(&mut self, oldest: Option<u64>) {
+    fn skip_to(&mut self, oldest: u64) {
         if oldest > self.next_id {
-            self.retain(|id, _| Some(id) >= oldest);
+            self.retain(|id, _| id >= oldest);
+            self.next_id = oldest;
         }
-        self.next_id = oldest.and(oldest.max(self.next_id));
     }
 
     /// Adds a message without fragments. If there is no room, drops the oldest ones. This happens
@@ -174,24 +166,12 @@ impl ChannelReceiver {
 
     /// Removes and returns the next message, if it is complete.
     #[inline]
-    pub fn pop(&mut self, now: Time) -> Option<Bytes> {
-        let (&id, first) = match self.next_id {
-            Some(next) => self.messages.first_key_value().filter(|(id, _)| **id == next)?,
-            None => self.messages.iter().find(|(_, it)| it.is_complete() || it.is_arriving(now))?,
-        };
-        let message = first.is_complete().then(|| self.messages.remove(&id))??;
+    pub fn pop(&mut self) -> Option<Bytes> {
+        let first = self.messages.first_entry().filter(|first| *first.key() == self.next_id)?;
+        let message = first.get().is_complete().then(|| first.remove())?;
         self.reserved_bytes -= message.total_bytes;
-        self.on_delivered(id);
+        self.next_id = self.next_id.saturating_add(1);
         Some(message.bytes.into())
-    }
-
-    fn on_delivered(&mut self, id: u64) {
-        if self.next_id.is_some() {
-            self.next_id = Some(id.saturating_add(1));
-        } else {
-            self.delivered.truncate(MAX_DELIVERED.get() - 1);
-            self.delivered.push_front(id);
-        }
     }
 
     #[inline]
@@ -255,7 +235,7 @@ impl ChannelReceiver {
             self.retain(|_, message| now.since(message.progress_at) < TIMEOUT_US);
         }
         if now.since(self.progress_at) >= TIMEOUT_US {
-            self.next_id = None;
+            self.next_id = 0;
             self.previous_acks.clear();
         }
     }

@@ -290,25 +290,19 @@ impl ChannelSender {
         }
     }
 
-    /// Calls `emit` with the header and the data of each fragment that is due. Without
-    /// `is_ordered`, they have the format of version 8.
-    pub fn poll(
-        &mut self,
-        is_ordered: bool,
-        now: Time,
-        mut emit: impl FnMut(&[u8], MessageSlice<'_>),
-    ) {
+    /// Calls `emit` with the header and the data of each fragment that is due.
+    pub fn poll(&mut self, now: Time, mut emit: impl FnMut(&[u8], MessageSlice<'_>)) {
         if self.pto_at().is_some_and(|at| at <= now) {
             self.recovery.on_pto(now);
             let oldest = FragmentId { message: self.first_id, index: self.queue[0].prefix };
-            self.transmit(oldest, is_ordered, now, &mut emit);
+            self.transmit(oldest, now, &mut emit);
         }
         self.recovery.controller.refill(now);
         while let Some(fragment) = self.next_due() {
             if !self.recovery.controller.may_send() {
                 return;
             }
-            self.transmit(fragment, is_ordered, now, &mut emit);
+            self.transmit(fragment, now, &mut emit);
         }
         self.on_drained();
     }
@@ -344,7 +338,6 @@ impl ChannelSender {
     fn transmit(
         &mut self,
         FragmentId { message: id, index }: FragmentId,
-        is_ordered: bool,
         now: Time,
         emit: &mut impl FnMut(&[u8], MessageSlice<'_>),
     ) {
@@ -362,7 +355,7 @@ impl ChannelSender {
         }
         let header = Fragment {
             id,
-            oldest: is_ordered.then_some(self.first_id),
+            oldest: self.first_id,
             order,
             total_bytes: message.bytes.len() as u64,
             fragment_bytes: message.fragment_bytes as u64,

@@ -41,9 +41,8 @@
 //!   22  LogLost             n term, n index
 //!   23  NewerLog            n last term, n last index, n members index, membership
 //!   24  Stopping
-//!   25  FetchChunk          n term, n seq, 8 follower, snapshot, n offset, n length
-//!   26  FetchChunkReply     8 follower, then as InstallSnapshot
-//!   27  Tags                tags. Only in version 9
+//!   25, 26                  used by earlier releases
+//!   27  Tags                tags
 //!
 //!   snapshot     n index, n term, n length, 4 checksum
 //!   permit       n term, n number, n last index
@@ -72,14 +71,13 @@ use crate::types::encoding::entry::{
 };
 use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::types::encoding::snapshot::{put_snapshot_meta, take_snapshot_meta};
-use crate::types::ids::{Index, NodeId};
+use crate::types::ids::Index;
 use crate::types::membership::ConfChange;
 use crate::types::membership::versions::is_supported;
 
 use super::message::{
-    Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest,
-    FetchChunk, FetchChunkReply, LogLost, LogSummary, MembershipHint, Message, Permit, Propose,
-    RemovedNotice,
+    Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, LogLost,
+    LogSummary, MembershipHint, Message, Permit, Propose, RemovedNotice,
 };
 
 /// Maximum number of entries or operations in a message. No datagram has room for more. The limit
@@ -111,8 +109,6 @@ const KIND_MEMBERSHIP_HINT: u8 = 21;
 const KIND_LOG_LOST: u8 = 22;
 const KIND_NEWER_LOG: u8 = 23;
 const KIND_STOPPING: u8 = 24;
-const KIND_FETCH_CHUNK: u8 = 25;
-const KIND_FETCH_CHUNK_REPLY: u8 = 26;
 const KIND_TAGS: u8 = 27;
 
 const CHANGE_ADD: u8 = 0;
@@ -153,8 +149,6 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
     match message {
         Message::Raft(message) => put_raft_message(message, out),
         Message::Propose(propose) => put_propose(propose, out),
-        Message::FetchChunk(request) => put_request(request, out),
-        Message::FetchChunkReply(m) => put_chunk(&m.chunk, Some(m.follower), out),
         Message::LogLost(notice) => {
             put_numbers(KIND_LOG_LOST, [notice.term.0, notice.index.0], out)
         }
@@ -235,7 +229,7 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         RaftMessage::ReadIndexReply(reply) => {
             put_numbers(KIND_READ_INDEX_REPLY, [reply.id, reply.index.0], out);
         }
-        RaftMessage::InstallSnapshot(chunk) => put_chunk(chunk, None, out),
+        RaftMessage::InstallSnapshot(chunk) => put_chunk(chunk, out),
         RaftMessage::InstallSnapshotReply(reply) => {
             put_numbers(KIND_INSTALL_SNAPSHOT_REPLY, [reply.term.0, reply.seq], out);
             put_snapshot_meta(&reply.id, out);
@@ -268,11 +262,6 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
     let from = &mut cursor;
     let message = match from.u8()? {
         KIND_PROPOSE => Message::Propose(take_propose(from)?),
-        KIND_FETCH_CHUNK => Message::FetchChunk(take_request(from)?),
-        KIND_FETCH_CHUNK_REPLY => Message::FetchChunkReply(FetchChunkReply {
-            follower: NodeId(from.u64()?),
-            chunk: take_chunk(from)?,
-        }),
         KIND_LOG_LOST => {
             Message::LogLost(LogLost { term: take_term(from)?, index: take_index(from)? })
         }
@@ -559,26 +548,7 @@ fn take_propose(from: &mut Reader<'_>) -> Result<Propose, DecodeError> {
 
 /// Appends an `InstallSnapshot` without the data at its end. Returns the data.
 pub fn put_chunk_head<'a>(chunk: &'a InstallSnapshot, out: &mut Vec<u8>) -> &'a Bytes {
-    put_chunk_fields(chunk, None, out)
-}
-
-/// Appends a `FetchChunkReply` for this follower, or an `InstallSnapshot` if there is none.
-pub(super) fn put_chunk(chunk: &InstallSnapshot, follower: Option<NodeId>, out: &mut Vec<u8>) {
-    let data = put_chunk_fields(chunk, follower, out);
-    out.extend_from_slice(data);
-}
-
-fn put_chunk_fields<'a>(
-    chunk: &'a InstallSnapshot,
-    follower: Option<NodeId>,
-    out: &mut Vec<u8>,
-) -> &'a Bytes {
-    if let Some(follower) = follower {
-        out.push(KIND_FETCH_CHUNK_REPLY);
-        out.extend_from_slice(&follower.0.to_le_bytes());
-    } else {
-        out.push(KIND_INSTALL_SNAPSHOT);
-    }
+    out.push(KIND_INSTALL_SNAPSHOT);
     put_varint(out, chunk.term.0);
     put_varint(out, chunk.seq);
     put_snapshot_meta(&chunk.id, out);
@@ -588,32 +558,18 @@ fn put_chunk_fields<'a>(
     data
 }
 
-pub(super) fn take_chunk(from: &mut Reader<'_>) -> Result<InstallSnapshot, DecodeError> {
+fn put_chunk(chunk: &InstallSnapshot, out: &mut Vec<u8>) {
+    let data = put_chunk_head(chunk, out);
+    out.extend_from_slice(data);
+}
+
+fn take_chunk(from: &mut Reader<'_>) -> Result<InstallSnapshot, DecodeError> {
     Ok(InstallSnapshot {
         term: take_term(from)?,
         seq: from.varint()?,
         id: take_snapshot_meta(from)?,
         offset: from.varint()?,
         data: take_operation(from)?.into(),
-    })
-}
-
-pub(super) fn put_request(request: &FetchChunk, out: &mut Vec<u8>) {
-    put_numbers(KIND_FETCH_CHUNK, [request.term.0, request.seq], out);
-    out.extend_from_slice(&request.follower.0.to_le_bytes());
-    put_snapshot_meta(&request.id, out);
-    put_varint(out, request.offset);
-    put_varint(out, request.length);
-}
-
-pub(super) fn take_request(from: &mut Reader<'_>) -> Result<FetchChunk, DecodeError> {
-    Ok(FetchChunk {
-        term: take_term(from)?,
-        seq: from.varint()?,
-        follower: NodeId(from.u64()?),
-        id: take_snapshot_meta(from)?,
-        offset: from.varint()?,
-        length: from.varint()?,
     })
 }
 
@@ -627,7 +583,7 @@ mod tests {
     use crate::sim::fuzz::message_of;
     use crate::types::encoding::entry::{ENTRY_HAS_TERM, MAX_HOST_BYTES, put_member};
     use crate::types::encoding::reader::varint_len;
-    use crate::types::ids::Term;
+    use crate::types::ids::{NodeId, Term};
     use crate::types::log_entry::{LogEntry, Payload};
     use crate::types::membership::{MAX_MEMBERS, Member, MemberRole};
     use crate::types::testing::entry_len;

@@ -1,11 +1,8 @@
 //! The leader changes during the transfer of a large snapshot.
 
-use bytes::Bytes;
-
 use super::super::lost_entries::is_rejection_accepted;
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
-use crate::cluster::wire::message::{FetchChunk, FetchChunkReply, Message};
 use crate::raft::message::InstallSnapshot;
 use crate::types::snapshot::SnapshotMeta;
 
@@ -91,18 +88,4 @@ fn a_forged_rejection_during_a_transfer_proves_no_loss_of_entries() {
     world.run_for(100 * MS);
     let seq = world.protocol(FIRST).raft().leader_state().expect("the leader").seq();
     assert!(!is_rejection_accepted(&mut world, FIRST, RECEIVER, term, seq));
-}
-
-/// Otherwise, a leader of release d434b643 would wait for up to a minute before it sends its own.
-#[test]
-fn a_request_for_the_snapshot_of_another_leader_gets_an_empty_chunk() {
-    let (mut world, id) = half_transferred(3);
-    let (term, follower) = (world.protocol(FIRST).raft().term(), world.nodes[RECEIVER].node_id);
-    let request = FetchChunk { term, seq: 0, follower, id, offset: 0, length: 1 };
-    world.sent = Some(Vec::new());
-    world.forge(FIRST, SECOND, Message::FetchChunk(request)).expect("a valid message");
-    world.run_for(MS);
-    let chunk = InstallSnapshot { term, seq: 0, id, offset: 0, data: Bytes::new().into() };
-    let reply = Message::FetchChunkReply(FetchChunkReply { follower, chunk });
-    assert!(world.sent.iter().flatten().any(|flight| flight.envelope.message == reply));
 }
