@@ -7,20 +7,17 @@
 //!               4 refused     1 reason
 //!   unordered   5 ping
 //!               6 pong        1 standing, n term, n commit index, n count, each voter: name, address,
-//!                             details
+//!                             n feature level, 8 cluster id or 0, 1 reports a split, 1 is restored,
+//!                             name of the node
 //!               7 close
 //!   ordered     8 calls       n number of this message, then each: n number, call
 //!               9 results     each: n number of the call, result
 //!
-//!   details     n feature level, 8 cluster id or 0, 1 reports a split, 1 is restored, name of the node
 //!   call        1 kind, then for a request: n timeout, 1 flags, n pinned index, its fields
 //!   result      0, error as JSON | 1, n index, n term, n age + 1 or 0, 1 kind of output, output
 //! ```
 //!
 //! `n` is a varint. Texts and values start with their length.
-//!
-//! Release 0.1.0 neither sends nor reads the details, ignores the flag `URGENT`, and closes a
-//! connection that carries a `Cancel`.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -214,12 +211,6 @@ pub(crate) struct Pong {
     pub(crate) term: u64,
     pub(crate) commit_index: u64,
     pub(crate) voters: Vec<(String, NodeAddress)>,
-    /// `None` for a node of release 0.1.0.
-    pub(crate) details: Option<Details>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Details {
     pub(crate) feature_level: u32,
     /// `None` if the node belongs to no cluster yet.
     pub(crate) cluster: Option<ClusterId>,
@@ -244,13 +235,10 @@ impl Pong {
             put_name(name, &mut out);
             put_address(address, &mut out);
         }
-        if let Some(Details { feature_level, cluster, is_split, is_restored, name }) = &self.details
-        {
-            put_varint(&mut out, (*feature_level).into());
-            out.extend(cluster.map_or(0, |id| id.0).to_le_bytes());
-            out.extend([*is_split, *is_restored].map(u8::from));
-            put_name(name, &mut out);
-        }
+        put_varint(&mut out, self.feature_level.into());
+        out.extend(self.cluster.map_or(0, |id| id.0).to_le_bytes());
+        out.extend([self.is_split, self.is_restored].map(u8::from));
+        put_name(&self.name, &mut out);
         out
     }
 
@@ -261,17 +249,17 @@ impl Pong {
         let voters = (0..from.count(MAX_VOTERS)?)
             .map(|_| Ok((take_name(from)?.to_string(), take_address(from)?)))
             .collect::<Result<_, DecodeError>>()?;
-        let details = match from.left() {
-            0 => None,
-            _ => Some(Details {
-                feature_level: from.varint()?.try_into().map_err(|_| DecodeError::Malformed)?,
-                cluster: Some(ClusterId(from.u64()?)).filter(|id| id.0 != 0),
-                is_split: from.flag()?,
-                is_restored: from.flag()?,
-                name: take_name(from)?.to_string(),
-            }),
-        };
-        Ok(Pong { standing, term, commit_index, voters, details })
+        Ok(Pong {
+            standing,
+            term,
+            commit_index,
+            voters,
+            feature_level: from.varint()?.try_into().map_err(|_| DecodeError::Malformed)?,
+            cluster: Some(ClusterId(from.u64()?)).filter(|id| id.0 != 0),
+            is_split: from.flag()?,
+            is_restored: from.flag()?,
+            name: take_name(from)?.to_string(),
+        })
     }
 }
 
@@ -530,17 +518,19 @@ mod tests {
     }
 
     #[test]
-    fn a_pong_arrives_with_and_without_its_details() {
-        let (cluster, name) = (Some(ClusterId(9)), "a".to_string());
-        for details in [
-            None,
-            Some(Details { feature_level: 3, cluster, is_split: true, is_restored: false, name }),
-        ] {
-            let voters = vec![("b".to_string(), NodeAddress::from("host:1"))];
-            let pong =
-                Pong { standing: Standing::Leader, term: 2, commit_index: 7, voters, details };
-            assert_eq!(Pong::decode(&mut Reader::over(&pong.encode()[1..])), Ok(pong));
-        }
+    fn a_pong_survives_a_round_trip() {
+        let pong = Pong {
+            standing: Standing::Leader,
+            term: 2,
+            commit_index: 7,
+            voters: vec![("b".to_string(), NodeAddress::from("host:1"))],
+            feature_level: 3,
+            cluster: Some(ClusterId(9)),
+            is_split: true,
+            is_restored: false,
+            name: "a".to_string(),
+        };
+        assert_eq!(Pong::decode(&mut Reader::over(&pong.encode()[1..])), Ok(pong));
     }
 
     /// The other nodes do not check a command again.

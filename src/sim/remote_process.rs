@@ -15,7 +15,7 @@ use crate::remote::call::{Call, Lane};
 use crate::remote::client::{RemoteClient, Target};
 use crate::remote::link::Network;
 use crate::remote::server::{Host, Server, Ticket};
-use crate::remote::wire::{Details, Pong, Standing};
+use crate::remote::wire::{Pong, Standing};
 use crate::sim::checker::{Property, PropertyResult, broken, ensure};
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::transport::testing::datagrams;
@@ -209,13 +209,11 @@ impl Host for SimHost<'_> {
             term: status.term().0,
             commit_index: self.commit_index,
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
-            details: Some(Details {
-                feature_level: status.versions().map_or(0, |versions| versions.features),
-                cluster: status.cluster_id(),
-                is_restored: false,
-                is_split: !status.split_from(self.time).is_empty(),
-                name: self.name.to_string(),
-            }),
+            feature_level: status.versions().map_or(0, |versions| versions.features),
+            cluster: status.cluster_id(),
+            is_restored: false,
+            is_split: !status.split_from(self.time).is_empty(),
+            name: self.name.to_string(),
         }
     }
 

@@ -9,8 +9,6 @@
 //! 4. After all these voters have answered or are unreachable, it uses the cluster with the most of
 //!    them, unless this cluster reports a split. A running client also requires a restored cluster,
 //!    because its own one may only pause.
-//!
-//! A node of release 0.1.0 does not name its cluster. It counts for each one that reports no split.
 
 use crate::remote::wire::{Pong, Standing};
 use crate::types::ids::ClusterId;
@@ -28,7 +26,7 @@ pub(super) enum Verdict {
     /// More answers are needed.
     #[default]
     Open,
-    /// `None` stands for the nodes that name no cluster.
+    /// `None` stands for the nodes that belong to no cluster yet.
     Use(Option<ClusterId>),
     /// No cluster is safe to use.
     Split,
@@ -40,18 +38,6 @@ pub(super) struct Choice {
     /// The last cluster that the client has used.
     cluster: Option<ClusterId>,
     has_had_majority: bool,
-}
-
-fn cluster_of(pong: &Pong) -> Option<ClusterId> {
-    pong.details.as_ref()?.cluster
-}
-
-pub(super) fn is_split(pong: &Pong) -> bool {
-    pong.details.as_ref().is_some_and(|details| details.is_split)
-}
-
-pub(super) fn is_restored(pong: &Pong) -> bool {
-    pong.details.as_ref().is_some_and(|details| details.is_restored)
 }
 
 impl Choice {
@@ -66,17 +52,17 @@ impl Choice {
     /// Returns whether the node with this pong may get calls.
     pub(super) fn accepts(&self, pong: &Pong) -> bool {
         let Verdict::Use(cluster) = self.verdict else { return false };
-        pong.standing > Standing::Removed && (pong.details.is_none() || cluster_of(pong) == cluster)
+        pong.standing > Standing::Removed && pong.cluster == cluster
     }
 
     /// Returns whether a pong names another cluster than the last one that the client has used.
     pub(super) fn is_foreign(&self, pong: &Pong) -> bool {
-        self.cluster.zip(cluster_of(pong)).is_some_and(|(own, other)| own != other)
+        self.cluster.zip(pong.cluster).is_some_and(|(own, other)| own != other)
     }
 
     /// Returns whether this pong makes the answers of the other nodes unnecessary.
     pub(super) fn is_confirmed_by(&self, pong: &Pong) -> bool {
-        self.has_had_majority && self.accepts(pong) && pong.has_leader() && !is_split(pong)
+        self.has_had_majority && self.accepts(pong) && pong.has_leader() && !pong.is_split
     }
 
     /// Decides again. This number of `voters` decides, and `is_complete` is whether each has
@@ -88,41 +74,28 @@ impl Choice {
         is_complete: bool,
     ) -> bool {
         let answers = answers.filter(|it| it.pong.standing > Standing::Removed);
-        let of = |cluster| answers.clone().filter(move |it| cluster_of(it.pong) == Some(cluster));
+        let of = |cluster| answers.clone().filter(move |it| it.pong.cluster == Some(cluster));
         let own = || self.cluster.into_iter().flat_map(of);
         if own().any(|it| self.is_confirmed_by(it.pong)) {
             return false;
         }
-        let old = answers.clone().filter(|it| it.pong.details.is_none());
-        let old_votes = old.clone().filter(|it| it.counts).count();
-        let reports_split = |cluster| of(cluster).any(|it| is_split(it.pong));
-        let votes = |cluster: Option<ClusterId>| match cluster {
-            Some(id) if reports_split(id) => of(id).filter(|it| it.counts).count(),
-            Some(id) => of(id).filter(|it| it.counts).count() + old_votes,
-            None => old_votes,
-        };
-        let named = answers.clone().filter_map(|it| cluster_of(it.pong));
-        let has_unnamed = old.clone().next().is_some() && named.clone().all(reports_split);
-        let candidates = named.map(Some).chain(has_unnamed.then_some(None));
-        let best = candidates.clone().max_by_key(|it| (votes(*it), *it == self.cluster));
+        let votes = |cluster| of(cluster).filter(|it| it.counts).count();
+        let candidates = answers.clone().filter_map(|it| it.pong.cluster);
+        let best = candidates.clone().max_by_key(|it| (votes(*it), Some(*it) == self.cluster));
         let has_majority = best.is_some_and(|best| 2 * votes(best) > voters);
         self.verdict = match best {
-            Some(best) if has_majority => Verdict::Use(best),
+            _ if has_majority => Verdict::Use(best),
             _ if own().next().is_some() => Verdict::Use(self.cluster),
-            // The client has closed its connections to former voters because of this pong.
-            _ if !is_complete && old.clone().any(|it| self.is_confirmed_by(it.pong)) => {
-                self.verdict
-            }
             _ if !is_complete => Verdict::Open,
             None => Verdict::Use(None),
-            Some(best) if best.is_some_and(reports_split) => Verdict::Split,
-            Some(Some(id)) if self.cluster.is_some() && !of(id).any(|it| is_restored(it.pong)) => {
+            Some(best) if of(best).any(|it| it.pong.is_split) => Verdict::Split,
+            Some(best) if self.cluster.is_some() && !of(best).any(|it| it.pong.is_restored) => {
                 Verdict::Split
             }
             Some(best) if candidates.clone().any(|it| it != best && votes(it) == votes(best)) => {
                 Verdict::Split
             }
-            Some(best) => Verdict::Use(best),
+            Some(_) => Verdict::Use(best),
         };
         let Verdict::Use(cluster) = self.verdict else { return false };
         let has_changed = self.cluster.zip(cluster).is_some_and(|(old, new)| old != new);
@@ -135,21 +108,20 @@ impl Choice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::remote::wire::Details;
 
     /// Each word is a voter of the file: the number of its cluster, with `r` if it is restored, and `!` if it reports a split.
-    /// `0` has no cluster, `old` runs release 0.1.0, `-` is unreachable and `?` has not answered yet.
+    /// `0` has no cluster, `-` is unreachable and `?` has not answered yet.
     fn update(choice: &mut Choice, nodes: &str) -> (Verdict, bool) {
-        let pong = |word: &str| {
-            let details = word.trim_end_matches(['!', 'r']).parse().ok().map(|id| Details {
-                feature_level: 3,
-                cluster: (id > 0).then_some(ClusterId(id)),
-                is_split: word.ends_with('!'),
-                is_restored: word.contains('r'),
-                name: String::new(),
-            });
-            let standing = if word == "0" { Standing::WithoutLeader } else { Standing::WithLeader };
-            Pong { standing, term: 1, commit_index: 1, voters: Vec::new(), details }
+        let pong = |word: &str| Pong {
+            standing: if word == "0" { Standing::WithoutLeader } else { Standing::WithLeader },
+            term: 1,
+            commit_index: 1,
+            voters: Vec::new(),
+            feature_level: 3,
+            cluster: word[..1].parse().ok().filter(|id| *id > 0).map(ClusterId),
+            is_split: word.ends_with('!'),
+            is_restored: word.contains('r'),
+            name: String::new(),
         };
         let pongs = Vec::from_iter(nodes.split(' ').filter(|it| !"-?".contains(it)).map(pong));
         let answers = pongs.iter().map(|pong| Answer { pong, counts: true });
@@ -174,9 +146,6 @@ mod tests {
             ("2 0 -", uses(2)),
             ("2!", uses(2)),
             ("0 0 -", Verdict::Use(None)),
-            ("1 old ?", uses(1)),
-            ("2! old old", Verdict::Use(None)),
-            ("old - -", Verdict::Use(None)),
         ] {
             assert_eq!(update(&mut Choice::default(), nodes), (verdict, false), "{nodes}");
         }
@@ -194,9 +163,6 @@ mod tests {
             ("1 1 1", "2 2 1", uses(1), false),
             ("1 1 1", "2! 2! 1!", uses(2), true),
             ("2 - -", "2 1 1", uses(1), true),
-            ("old old old", "1 old old", uses(1), false),
-            ("old old", "old ?", Verdict::Use(None), false),
-            ("1 1", "old ?", uses(1), false),
         ] {
             let mut choice = Choice::default();
             update(&mut choice, first);

@@ -132,33 +132,22 @@ impl<T> Connection<T> {
     /// Processes the timeouts. Returns the reason if the connection has ended.
     pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
         self.link.update(now);
-        // Without cancellations, only a new connection frees the room of the dropped watches.
-        let is_clogged = self.calls.is_clogged() && !self.can_cancel();
-        self.loss
-            .or((self.overdue_us(now) > max_silence_us).then_some("does not answer"))
-            .or(is_clogged.then_some("cannot cancel watches"))
-    }
-
-    fn can_cancel(&self) -> bool {
-        self.pong().is_some_and(|pong| pong.details.is_some())
+        self.loss.or((self.overdue_us(now) > max_silence_us).then_some("does not answer"))
     }
 
     /// Sends cancellations and waiting calls, as far as there is room. The link takes only as much as
     /// it can send now, so a later urgent call need not wait for the others.
     pub(super) fn send_calls(&mut self, waiting: &mut Waiting<T>, stamp: Stamp, now: Time) {
-        let (can_cancel, has_leader) =
-            (self.can_cancel(), self.pong().is_some_and(Pong::has_leader));
+        let has_leader = self.pong().is_some_and(Pong::has_leader);
         let next_lane = |waiting: &Waiting<T>, calls: &InFlight<T>| {
             waiting.next_lane(has_leader, |lane| calls.has_room(lane))
         };
-        while (can_cancel && self.calls.has_cancels() || next_lane(waiting, &self.calls).is_some())
+        while (self.calls.has_cancels() || next_lane(waiting, &self.calls).is_some())
             && self.link.has_room()
         {
             let mut message = vec![MessageKind::Calls as u8];
             put_varint(&mut message, self.next_message);
-            if can_cancel {
-                self.calls.put_cancels(&mut message);
-            }
+            self.calls.put_cancels(&mut message);
             while message.len() < BATCH_BYTES.get()
                 && let Some(lane) = next_lane(waiting, &self.calls)
                 && let Some(call) = waiting.pop(lane)

@@ -71,11 +71,6 @@ impl<T> InFlight<T> {
         }
     }
 
-    /// Returns whether most of the room for watches belongs to withdrawn ones.
-    pub(super) fn is_clogged(&self) -> bool {
-        self.withdrawn[Lane::Watch].len() > max_watches() / 2
-    }
-
     /// Returns whether a call should end soon, which a watch need not.
     pub(super) fn has_short_calls(&self) -> bool {
         Lane::ALL.into_iter().any(|lane| lane != Lane::Watch && !self.open[lane].is_empty())

@@ -76,8 +76,7 @@ impl<T> Node<T> {
 
     /// Returns the name in its pong, or else the expected one.
     pub(super) fn name(&self) -> Option<&str> {
-        let details = self.pong().and_then(|pong| pong.details.as_ref());
-        details.map(|it| it.name.as_str()).or(self.expected_name.as_deref())
+        self.pong().map(|pong| pong.name.as_str()).or(self.expected_name.as_deref())
     }
 
     /// Returns whether the node has refused the client, or has not answered any hello for this time.
@@ -149,10 +148,8 @@ impl<T> Node<T> {
     /// Returns whether to resolve the name again. Its former address can belong to another node. If
     /// that one has no leader, its answers would keep the client from the cluster.
     fn may_have_moved(&mut self, now: Time) -> bool {
-        let is_doubtful = |pong: &Pong| {
-            let name = pong.details.as_ref().map(|details| &details.name);
-            !pong.has_leader() && name.is_none_or(|it| Some(it) != self.expected_name.as_ref())
-        };
+        let is_doubtful =
+            |pong: &Pong| !pong.has_leader() && Some(&pong.name) != self.expected_name.as_ref();
         if self.address.socket_addr().is_some() || !self.pong().is_some_and(is_doubtful) {
             self.doubted_since = None;
             return false;

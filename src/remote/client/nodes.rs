@@ -8,7 +8,7 @@ use crate::remote::wire::{Pong, Standing};
 use crate::types::ids::Time;
 use crate::types::membership::address::NodeAddress;
 
-use super::choice::{Answer, Choice, Verdict, is_split};
+use super::choice::{Answer, Choice, Verdict};
 use super::connection::Connection;
 use super::node::Node;
 
@@ -115,10 +115,8 @@ impl<T> Nodes<T> {
     fn is_duplicate(&self, position: usize) -> bool {
         let node = &self.all[position];
         let replaces = |(other_position, other): (usize, &Node<T>)| {
-            // A node of release 0.1.0 does not state its name, so only a leader shows its use.
-            let is_sure = other.pong().is_some_and(|it| it.details.is_some() || it.has_leader());
             let is_first = node.pong().is_none() || other_position < position && self.accepts(node);
-            is_sure && is_first && other.name() == node.name() && self.accepts(other)
+            is_first && other.name() == node.name() && self.accepts(other)
         };
         node.name().is_some() && self.all.iter().enumerate().any(replaces)
     }
@@ -128,8 +126,7 @@ impl<T> Nodes<T> {
     /// The voters in the file decide, until a cluster has had their majority. Then its own voters do,
     /// so that an outdated file cannot lead a running client astray.
     pub(super) fn choose_cluster(&mut self, patience_us: u64, now: Time) -> bool {
-        let names_cluster = |pong: &&Pong| pong.details.is_some();
-        let mut pongs = self.all.iter().filter_map(Node::pong).filter(names_cluster);
+        let mut pongs = self.all.iter().filter_map(Node::pong);
         if pongs.any(|pong| self.choice.is_confirmed_by(pong)) {
             return false;
         }
@@ -200,7 +197,7 @@ impl<T> Nodes<T> {
         let problems = nodes().take(9).map(|node| match node.pong() {
             None => node.problem(),
             Some(pong) if pong.standing == Standing::Removed => format!("{node} is not a member"),
-            Some(pong) if is_split(pong) => format!("{node} reports a split"),
+            Some(pong) if pong.is_split => format!("{node} reports a split"),
             Some(pong) if self.choice.is_foreign(pong) => {
                 format!("{node} belongs to another cluster")
             }

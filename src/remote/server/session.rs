@@ -239,7 +239,7 @@ impl Session {
         if ticket.is_write {
             self.writes += 1;
         } else if !self.reads[ticket.lane].insert(ticket.number) {
-            // A client of release 0.1.0 uses the same number if a call returns to this node.
+            // Only a faulty client repeats a number. Its two calls would share one place in `reads`.
             return;
         }
         match host.start(ticket, call) {

@@ -43,7 +43,7 @@ pub(in crate::runtime) struct Gate {
     mailbox: Arc<Mailbox>,
     config: Config,
     server: ServerConfig,
-    /// See `Details::is_restored`.
+    /// See `Pong::is_restored`.
     is_restored: bool,
     inputs: (Sender<ServerInput>, Receiver<ServerInput>),
     queued_bytes: Arc<AtomicUsize>,

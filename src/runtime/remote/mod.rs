@@ -135,7 +135,7 @@ impl Remote {
     }
 
     /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
-    /// reported, without blocking. It is 0 before the first request, and for nodes of release 0.1.0.
+    /// reported, without blocking. It is 0 before the first request.
     pub fn feature_level(&self) -> u32 {
         self.handle.feature_level()
     }

@@ -21,7 +21,7 @@ use crate::api::spin_wait::SpinWait;
 use crate::api::status::Role;
 use crate::remote::call::{Call, Lane};
 use crate::remote::server::{Host, Server, Ticket};
-use crate::remote::wire::{CHUNK_BYTES, Details, Pong, Standing};
+use crate::remote::wire::{CHUNK_BYTES, Pong, Standing};
 use crate::runtime::access::NodeAccess;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{Mailbox, NodeInput};
@@ -152,13 +152,11 @@ impl Host for NodeHost {
             // A node that is far behind knows more than its own log shows.
             commit_index: status.commit_index.max(status.applied_index + status.unapplied_commits),
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
-            details: Some(Details {
-                feature_level: status.feature_level,
-                cluster,
-                is_split: !status.split_from.is_empty(),
-                is_restored: self.is_restored,
-                name: status.node,
-            }),
+            feature_level: status.feature_level,
+            cluster,
+            is_split: !status.split_from.is_empty(),
+            is_restored: self.is_restored,
+            name: status.node,
         }
     }
 

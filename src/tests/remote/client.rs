@@ -138,20 +138,17 @@ fn no_room_is_lost_if_calls_return_to_their_first_node() {
 
 #[test]
 fn watches_leave_room_for_commands_and_end_when_they_are_dropped() {
-    for can_cancel in [true, false] {
-        let mut world = World::new(1);
-        world.nodes[0].host.pong.details.take_if(|_| !can_cancel);
-        let watches = Vec::from_iter((0..9_000).map(|_| world.request(Request::watch(&()), HOUR)));
-        let (_command, late) = (world.request(1, HOUR), world.request(Request::watch(&()), SECOND));
-        world.run(2 * SECOND);
-        assert_eq!(world.nodes[0].values(), ["1"]);
-        world.assert_outcome(&late, "7168 watches");
-        let command = world.nodes[0].host.started.iter().position(|(_, call)| call.is_command());
-        world.nodes[0].answer(command.expect("a command"), &reply(0));
-        drop(watches);
-        world.run(2 * SECOND);
-        assert_eq!((world.nodes[0].host.started.len(), world.clients[0].stored_calls()), (0, 0));
-    }
+    let mut world = World::new(1);
+    let watches = Vec::from_iter((0..9_000).map(|_| world.request(Request::watch(&()), HOUR)));
+    let (_command, late) = (world.request(1, HOUR), world.request(Request::watch(&()), SECOND));
+    world.run(2 * SECOND);
+    assert_eq!(world.nodes[0].values(), ["1"]);
+    world.assert_outcome(&late, "7168 watches");
+    let command = world.nodes[0].host.started.iter().position(|(_, call)| call.is_command());
+    world.nodes[0].answer(command.expect("a command"), &reply(0));
+    drop(watches);
+    world.run(2 * SECOND);
+    assert_eq!((world.nodes[0].host.started.len(), world.clients[0].stored_calls()), (0, 0));
 }
 
 #[test]
@@ -211,7 +208,7 @@ fn a_restored_cluster_gets_the_reads_and_the_unsent_commands() {
     let _unsent = world.request(2, HOUR);
     world.nodes = World::new(1).nodes;
     world.nodes[0].host.pong.commit_index = 3;
-    world.nodes[0].host.pong.details.as_mut().expect("details").cluster = Some(ClusterId(2));
+    world.nodes[0].host.pong.cluster = Some(ClusterId(2));
     world.run(SECOND);
     world.assert_outcome(&sent, UNKNOWN);
     assert_eq!((world.nodes[0].values(), world.nodes[0].requests().count()), (vec!["2".into()], 2));

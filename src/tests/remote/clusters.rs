@@ -7,8 +7,7 @@ fn split(world: &mut World, is_reported: bool) {
     world.elect(1);
     let pong = &mut world.nodes[0].host.pong;
     (pong.standing, pong.voters) = (Standing::Leader, vec![target(0)]);
-    let details = pong.details.as_mut().expect("details");
-    (details.cluster, details.is_split) = (Some(ClusterId(2)), is_reported);
+    (pong.cluster, pong.is_split) = (Some(ClusterId(2)), is_reported);
 }
 
 #[test]
