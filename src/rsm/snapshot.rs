@@ -38,8 +38,6 @@
 //! Values are JSON text or any bytes (`encoding::content`). The values of replies can also be errors
 //! (`value_cache`).
 //!
-//! Version 6 can still be read. It has no gaps, but a 0 for each removed value.
-//!
 //! Except for `StateFaults`, a snapshot contains no data that is local to a node. Each state has
 //! exactly one encoding.
 //! Nodes in the same state produce the same bytes if their state machines encode the state and the
@@ -65,12 +63,10 @@ use super::value_cache::ValueCache;
 use super::{AgreedState, ReplyLimits};
 
 const VERSION: u8 = 9;
-/// The newest version that feature level 2 can produce.
-const VERSION_OF_LEVEL_2: u8 = 8;
-/// The version of all states that feature level 1 can produce.
-const VERSION_OF_LEVEL_1: u8 = 7;
-/// The oldest version that can be read.
-const VERSION_WITHOUT_GAPS: u8 = 6;
+/// The version of a state that has not used the table of clients.
+const VERSION_WITHOUT_CLIENTS: u8 = 8;
+/// The version of a state that also has not diverged, and whose ids use no spare room.
+const PLAIN_VERSION: u8 = 7;
 
 /// Higher than the index of any real log. Calculations with smaller numbers cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;
@@ -95,14 +91,14 @@ fn size_bytes(state: &AgreedState) -> usize {
     128 + newest + state.values.size_bytes() + tables
 }
 
-/// Returns the oldest version that can contain this state.
+/// Returns the oldest version that can contain this state. The previous release refuses a higher one.
 fn version_of(state: &AgreedState) -> u8 {
     if state.clients.is_used() {
         VERSION
     } else if state.faults.diverged_at.is_some() || state.ids.uses_spare_room() {
-        VERSION_OF_LEVEL_2
+        VERSION_WITHOUT_CLIENTS
     } else {
-        VERSION_OF_LEVEL_1
+        PLAIN_VERSION
     }
 }
 
@@ -125,8 +121,7 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
     } = state;
     let version = version_of(state);
     out.push(version);
-    let has_level_2 = version >= VERSION_OF_LEVEL_2;
-    let diverged_at = has_level_2.then(|| faults.diverged_at.unwrap_or_default().0);
+    let diverged_at = (version != PLAIN_VERSION).then(|| faults.diverged_at.unwrap_or_default().0);
     let (program_version, skipped_until) = (u64::from(*program_version), faults.skipped_until);
     let numbers = [applied.0, term.0, program_version, *time_us, *client_entries, skipped_until];
     for number in numbers.into_iter().chain(diverged_at) {
@@ -147,10 +142,10 @@ pub(super) fn take_state(
     limits: &ReplyLimits,
 ) -> Result<AgreedState, CorruptSnapshot> {
     let version = reader.u8()?;
-    if !(VERSION_WITHOUT_GAPS..=VERSION).contains(&version) {
+    if !(PLAIN_VERSION..=VERSION).contains(&version) {
         return Err(DecodeError::Version.into());
     }
-    let (has_gaps, has_level_2) = (version > VERSION_WITHOUT_GAPS, version >= VERSION_OF_LEVEL_2);
+    let is_plain = version == PLAIN_VERSION;
     let mut state = AgreedState::new(limits);
     state.applied = Index(reader.varint()?);
     state.term = Term(reader.varint()?);
@@ -158,7 +153,7 @@ pub(super) fn take_state(
     state.time_us = reader.varint()?;
     state.client_entries = reader.varint()?;
     state.faults.skipped_until = reader.varint()?;
-    if has_level_2 {
+    if !is_plain {
         state.faults.diverged_at = Some(Index(reader.varint()?)).filter(|index| index.0 > 0);
     }
     let AgreedState { applied, term, client_entries, faults, .. } = state;
@@ -174,15 +169,13 @@ pub(super) fn take_state(
     })?;
     state.newest = take_newest(reader, applied, term)?;
     // All replies refer to values, so the values come first.
-    state.values = ValueCache::decode(reader, has_gaps, client_entries, limits.max_kept_bytes)?;
+    state.values = ValueCache::decode(reader, client_entries, limits.max_kept_bytes)?;
     state.sessions = Sessions::decode(reader, &mut state, limits)?;
     if version == VERSION {
         state.clients = Clients::decode(reader, &mut state, limits)?;
     }
-    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, has_level_2)?;
-    ensure(version_of(&state) == version.max(VERSION_OF_LEVEL_1), || {
-        format!("version {version} is not necessary")
-    })?;
+    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, !is_plain)?;
+    ensure(version_of(&state) == version, || format!("version {version} is not necessary"))?;
     state.values.check_holders()?;
     Ok(state)
 }

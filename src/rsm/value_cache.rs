@@ -230,10 +230,8 @@ impl ValueCache {
 
     /// Decodes the values that `client_entries` entries produced. They have no holders at first:
     /// the caller calls `claim` for each reference to a value, then `check_holders`.
-    /// `has_gaps` is false for the previous format, in which each empty slot is one byte.
     pub fn decode(
         reader: &mut Reader<'_>,
-        has_gaps: bool,
         client_entries: u64,
         max_bytes: usize,
     ) -> Result<ValueCache, CorruptSnapshot> {
@@ -254,7 +252,7 @@ impl ValueCache {
         let (end, mut follows_gap) = (first + count, false);
         while values.next < end {
             let length = reader.length()?;
-            let is_gap = length == 0 && has_gaps;
+            let is_gap = length == 0;
             if is_gap {
                 let gap = reader.varint()?;
                 ensure(!follows_gap && (1..=end - values.next).contains(&gap), || {
@@ -524,7 +522,7 @@ mod tests {
     }
 
     fn decode(bytes: &[u8]) -> Result<ValueCache, CorruptSnapshot> {
-        ValueCache::decode(&mut Reader::over(bytes), true, 1 << 40, 64 << 20)
+        ValueCache::decode(&mut Reader::over(bytes), 1 << 40, 64 << 20)
     }
 
     #[test]

@@ -85,7 +85,7 @@ impl SnapshotFields {
         }
         numbers(&mut out, &[self.values.0, self.values.1.len() as u64]);
         for run in self.values.1.chunk_by(|a, b| a.is_empty() == b.is_empty()) {
-            match run[0].is_empty() && self.version >= 7 {
+            match run[0].is_empty() {
                 true => numbers(&mut out, &[0, run.len() as u64]),
                 false => run.iter().for_each(|json| text(&mut out, json)),
             }
@@ -199,16 +199,6 @@ fn the_encoding_matches_the_documented_format() {
     assert_eq!(snapshot(&plain()), empty);
 }
 
-#[test]
-fn a_snapshot_of_version_6_can_be_restored() {
-    let mut fields = fields();
-    fields.values.1.push(vec![]);
-    let old = SnapshotFields { version: 6, ..fields.clone() };
-    let mut rsm = with_hash_machine(instance(1), &limits());
-    rsm.restore_bytes(&old.bytes(), &mut Vec::new()).expect("a valid snapshot");
-    assert_eq!(snapshot(&rsm), fields.bytes());
-}
-
 type Change = fn(&mut SnapshotFields);
 
 /// In each case, one part of the snapshot has an extreme value that is still accepted.
@@ -297,7 +287,7 @@ fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
 #[test]
 fn impossible_headers_are_refused() {
     check(&[
-        ("another version", "version", |fields| fields.version = 1),
+        ("another version", "version", |fields| fields.version = 6),
         ("an index above the limit", "client entries", |fields| fields.applied = 1 << 62),
         ("more client entries than entries", "10 client", |fields| fields.client_entries = 10),
         ("a skipped command that does not exist", "skipped_until: 9", |fields| {

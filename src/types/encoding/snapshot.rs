@@ -12,7 +12,7 @@
 //!                           liveness as in an entry
 //!   the replicated state without the user's state machine (`rsm::snapshot`)
 //!   the state of the user's state machine
-//!   8 fingerprint           XXH64 of all bytes before it. Version 7 has none
+//!   8 fingerprint           XXH64 of all bytes before it
 //! ```
 //!
 //! `SnapshotMeta` contains the length and the checksum of these bytes. A received snapshot is
@@ -48,8 +48,6 @@ use super::entry::{
 use super::reader::{Reader, put_varint};
 
 const VERSION: u8 = 8;
-/// The oldest version that can be read.
-const VERSION_WITHOUT_FINGERPRINT: u8 = 7;
 const FINGERPRINT_BYTES: u64 = 8;
 /// Length of the first three fields.
 const PREFIX_BYTES: u64 = 10;
@@ -281,26 +279,23 @@ pub fn open_bytes(id: SnapshotMeta, bytes: Bytes) -> Result<Snapshot, DecodeErro
 fn machine_range(data: &SnapshotData) -> io::Result<Result<Range<u64>, DecodeError>> {
     let prefix = data.slice(0, data.length().min(PREFIX_BYTES)).load()?;
     Ok(take_prefix(&mut Reader::over(&prefix)).and_then(|prefix| {
-        let end = data.length().saturating_sub(prefix.fingerprint_bytes);
+        let end = data.length().saturating_sub(FINGERPRINT_BYTES);
         let is_possible = (PREFIX_BYTES..=end).contains(&prefix.head_bytes);
         if is_possible { Ok(prefix.head_bytes..end) } else { Err(DecodeError::Malformed) }
     }))
 }
 
-/// The meaning of the first three fields.
+/// The two fields after the version.
 struct Prefix {
-    fingerprint_bytes: u64,
     head_bytes: u64,
     is_complete: bool,
 }
 
 fn take_prefix(from: &mut Reader<'_>) -> Result<Prefix, DecodeError> {
-    let fingerprint_bytes = match from.u8()? {
-        VERSION => FINGERPRINT_BYTES,
-        VERSION_WITHOUT_FINGERPRINT => 0,
-        _ => return Err(DecodeError::Version),
-    };
-    Ok(Prefix { fingerprint_bytes, head_bytes: from.u64()?, is_complete: from.flag()? })
+    if from.u8()? != VERSION {
+        return Err(DecodeError::Version);
+    }
+    Ok(Prefix { head_bytes: from.u64()?, is_complete: from.flag()? })
 }
 
 fn decode_head(id: SnapshotMeta, head: &Bytes) -> Result<SnapshotHeader, DecodeError> {
