@@ -187,6 +187,46 @@ fn folders_use_only_what_they_declare() {
     assert!(circles.is_empty(), "these folders may use each other: {circles:?}");
 }
 
+/// Returns whether a line compares a feature level with a number, or names an old format. A
+/// comparison of two variables, such as that with `feature_level_of` a command, does neither.
+fn knows_old_format(line: &str) -> bool {
+    let is_level = |word: &str| word.contains("level") || word.contains("features");
+    let is_number =
+        |word: &str| word.starts_with(|it: char| it.is_ascii_digit()) || word.contains("LEVEL");
+    let words = Vec::from_iter(line.split_whitespace());
+    let compares = words.windows(3).any(|words| {
+        ["<", "<=", "==", "!=", ">=", ">"].contains(&words[1])
+            && (is_level(words[0]) && is_number(words[2])
+                || is_number(words[0]) && is_level(words[2]))
+    });
+    let matches = words.windows(3).any(|it| it[0] == "match" && it[1].contains("feature_level"));
+    let names = ["level_1", "level_2", "level_3", "first_release", "old_version", "v1::", "v2::"];
+    compares || matches || names.iter().any(|name| line.to_lowercase().contains(name))
+}
+
+/// Old data is converted at the edge, in the modules `legacy`. All other code knows one format,
+/// except for the agreement on the versions.
+#[test]
+fn only_legacy_modules_know_old_formats() {
+    let mut found = Vec::new();
+    for folder in PRODUCT_FOLDERS.into_iter().chain(["bin", "shared"]) {
+        // EXCEPTION: `shared` has no module `legacy` yet. Delete these lines when it has one.
+        if folder == "shared" {
+            continue;
+        }
+        for (path, text) in sources(&format!("src/{folder}")) {
+            let path = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).expect("a source file");
+            let is_legacy = path.with_extension("").iter().any(|part| part == "legacy");
+            if !is_legacy && !is_test(path) && !path.ends_with("types/membership/versions.rs") {
+                let code = code(&text);
+                let lines = code.lines().filter(|line| knows_old_format(line));
+                found.extend(lines.map(|line| format!("{}: {}", path.display(), line.trim())));
+            }
+        }
+    }
+    assert_eq!(found, [""; 0], "move this code into a module `legacy`");
+}
+
 /// `Instant` stops while the machine is suspended, so an owner would outlast its lease.
 #[test]
 fn the_deadlines_of_claims_do_not_use_instant() {

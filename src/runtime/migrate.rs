@@ -1,5 +1,5 @@
 //! Replaces the directory of a node of the first release by one in the current format.
-//! `storage::migrate` converts the data.
+//! `storage::legacy::migrate` converts the data.
 //!
 //! | step | directories after a crash | the next call |
 //! |---|---|---|
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use crate::api::error::{Error, retry_interrupted};
 use crate::rsm::ReplicatedState;
-use crate::storage::migrate::{self, OldNode};
+use crate::storage::legacy::migrate::{self, OldNode};
 use crate::storage::{self, OsFiles, file_names};
 use crate::types::ids::NodeInstance;
 

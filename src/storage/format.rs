@@ -68,8 +68,6 @@ use crate::types::snapshot::{MAX_SNAPSHOT_BYTES, SnapshotMeta};
 
 /// The version that is written, and the only one that can be read.
 const FORMAT_VERSION: u32 = 6;
-/// The version of the first release, which `migrate` converts.
-pub(super) const FIRST_RELEASE_VERSION: u32 = 3;
 const NODE_MAGIC: &[u8; 8] = b"KONTNODE";
 const SEGMENT_MAGIC: &[u8; 8] = b"KONTILOG";
 const SNAPSHOT_MAGIC: &[u8; 8] = b"KONTSNAP";

@@ -23,16 +23,17 @@ use super::error::StorageError;
 use super::exported::{self, ExportStage};
 use super::file_names::{self, NODE_FILE};
 use super::format::{
-    Contradiction, FIRST_RELEASE_VERSION, FormatError, Manifest, Origin, SegmentHead, SnapshotHead,
-    decode_mark, frames_end, mark_positions,
+    Contradiction, FormatError, Manifest, Origin, SegmentHead, SnapshotHead, decode_mark,
+    frames_end, mark_positions,
 };
 use super::fs::{ReadFiles, read_whole};
+use super::legacy::{self, migrate};
 use super::os_fs::ReadOnlyDir;
 use super::record::{EntriesChange, take_record};
 use super::recovery::{self, Listing, RecoveredDir, list};
 use super::segment::{FrameIter, LogFrame, heads_from, written_len};
 use super::snapshot_file::read_head;
-use super::{migrate, node_file, obsolete, snapshots};
+use super::{node_file, obsolete, snapshots};
 
 /// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text. The summary of
 /// [`inspect_summary`] comes first. The details follow after an empty line: each file, each record
@@ -244,8 +245,8 @@ pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
 
 fn write_head_error(error: FormatError, out: &mut dyn io::Write) -> io::Result<()> {
     match error {
-        FormatError::Version(FIRST_RELEASE_VERSION) => {
-            writeln!(out, "  format version {FIRST_RELEASE_VERSION}, that of the first release")
+        FormatError::Version(version) if legacy::is_convertible(version) => {
+            writeln!(out, "  format version {version}, that of the first release")
         }
         FormatError::Version(version) => {
             writeln!(out, "  format version {version}, which this build does not know")

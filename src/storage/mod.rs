@@ -112,7 +112,7 @@
 //! - `snapshots` reads, saves and chooses snapshots. `snapshot_file` writes their files, and
 //!   `checked_file` detects damage while they are in use.
 //! - `detach` and `exported` create and start an export. `obsolete` renames an obsolete log.
-//! - `migrate` converts the files of the first release.
+//! - `legacy` converts the files of the first release.
 //! - `inspect` describes all files as text. `error` and `file_error` describe failures.
 //! - `fs` is the interface to the files, with implementations for the operating system (`os_fs`,
 //!   `os_file`) and for a simulated disk (`sim::sim_fs`). `counting_fs` counts the syncs, and
@@ -129,7 +129,7 @@ pub(crate) mod file_names;
 pub(crate) mod format;
 pub(crate) mod fs;
 mod inspect;
-pub(crate) mod migrate;
+pub(crate) mod legacy;
 pub(crate) mod node_file;
 pub(crate) mod obsolete;
 mod os_file;

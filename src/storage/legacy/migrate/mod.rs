@@ -30,13 +30,14 @@ use crate::types::ids::NodeId;
 
 use self::snapshot::OldSnapshot;
 use self::state::IdCheck;
-use super::error::{IoContext, StorageError};
-use super::file_names::{self, LOCK_FILE, NODE_FILE};
-use super::format::{FIRST_RELEASE_VERSION, FormatError, Manifest};
-use super::fs::{FileSystem, ReadFiles, read_whole};
-use super::os_fs::ReadOnlyDir;
-use super::wal::Wal;
-use super::{file_error, recovery};
+use crate::storage::error::{IoContext, StorageError};
+use crate::storage::file_names::{self, LOCK_FILE, NODE_FILE};
+use crate::storage::format::{FormatError, Manifest};
+use crate::storage::fs::{FileSystem, ReadFiles, read_whole};
+use crate::storage::legacy::FIRST_RELEASE_VERSION;
+use crate::storage::os_fs::ReadOnlyDir;
+use crate::storage::wal::Wal;
+use crate::storage::{file_error, recovery};
 
 /// The data of a node of the first release.
 pub(crate) struct OldNode {
@@ -72,7 +73,7 @@ pub(crate) fn is_old(dir: &Path) -> Result<bool, StorageError> {
 }
 
 /// Returns the name of the node, if the directory has a valid file `node` of the first release.
-pub(super) fn node_name<F: ReadFiles>(dir: &F) -> Option<String> {
+pub(in crate::storage) fn node_name<F: ReadFiles>(dir: &F) -> Option<String> {
     files::read_node(dir).ok().map(|node| node.name)
 }
 

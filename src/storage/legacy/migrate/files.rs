@@ -39,10 +39,10 @@ use crate::storage::error::StorageError;
 use crate::storage::file_error::damaged;
 use crate::storage::file_names::{self, NODE_FILE};
 use crate::storage::format::{
-    Checkpoint, FIRST_RELEASE_VERSION, Origin, Salt, SegmentEnd, SegmentHead, SnapshotHead,
-    decode_hard_state, decode_mark,
+    Checkpoint, Origin, Salt, SegmentEnd, SegmentHead, SnapshotHead, decode_hard_state, decode_mark,
 };
 use crate::storage::fs::{ReadFiles, read_whole};
+use crate::storage::legacy::FIRST_RELEASE_VERSION;
 use crate::storage::recovery::Listing;
 use crate::storage::replay::ReplayedState;
 use crate::storage::segment::{FrameIter, heads_from, written_len};

@@ -1,0 +1,39 @@
+//! The files of the first release. All later ones have written the current format.
+//!
+//! A node does not open these files. It asks the operator to convert them with `migrate`.
+
+pub(crate) mod migrate;
+
+use super::error::StorageError;
+use super::file_names::NODE_FILE;
+use super::fs::ReadFiles;
+
+const FIRST_RELEASE_VERSION: u32 = 3;
+
+/// Returns whether `migrate` converts the files of this format version.
+pub(super) fn is_convertible(version: u32) -> bool {
+    version == FIRST_RELEASE_VERSION
+}
+
+/// Creates the error for a directory of the first release.
+pub(super) fn needs_migration<F: ReadFiles>(files: &F) -> StorageError {
+    let dir = shell_word(files.describe(""));
+    StorageError::Unusable {
+        file: files.describe(NODE_FILE),
+        problem: format!(
+            "its format version is {FIRST_RELEASE_VERSION}, that of the first release"
+        ),
+        remedy: format!("stop all nodes, and convert this directory with `kontiki migrate {dir}`"),
+    }
+}
+
+/// Quotes a path if a shell would split or expand it.
+fn shell_word(path: String) -> String {
+    let is_plain =
+        |c: char| c.is_alphanumeric() || "/._-:".contains(c) || cfg!(windows) && c == '\\';
+    match path.chars().all(is_plain) {
+        true => path,
+        false if cfg!(windows) => format!("\"{path}\""),
+        false => format!("'{}'", path.replace('\'', r"'\''")),
+    }
+}
