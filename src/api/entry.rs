@@ -28,6 +28,7 @@ pub struct Entry {
     program_version: u32,
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
+    is_validated: bool,
     /// Whether this node has sent the command, and so passes its reply on.
     is_own: bool,
     /// The encoded client operation. The id and the value are parts of it.
@@ -97,8 +98,17 @@ impl Entry {
         value: Range<usize>,
     ) -> Entry {
         let (id, value) = (ByteRange::new(id), ByteRange::new(value));
-        let (program_version, feature_level, is_own) = (0, u32::MAX, true);
-        Entry { index, term, program_version, feature_level, is_own, payload, id, value }
+        Entry {
+            index,
+            term,
+            program_version: 0,
+            feature_level: u32::MAX,
+            is_validated: true,
+            is_own: true,
+            payload,
+            id,
+            value,
+        }
     }
 
     /// Sets the program version, for tests of a [`StateMachine`](crate::StateMachine).
@@ -133,9 +143,13 @@ impl Entry {
         Entry { feature_level, ..self }
     }
 
+    pub(crate) fn with_validation(self, is_validated: bool) -> Entry {
+        Entry { is_validated, ..self }
+    }
+
     /// Returns whether all members ran `Replicated::command_validator` at this point of the log.
     pub(crate) fn is_validated(&self) -> bool {
-        self.feature_level >= 3
+        self.is_validated
     }
 
     /// Returns the encoded value.

@@ -19,7 +19,7 @@ use crate::api::metrics::prometheus;
 use crate::api::status::Role;
 use crate::remote::call::{Call, Lane};
 use crate::remote::server::{Host, Server, Ticket};
-use crate::remote::wire::{CHUNK_BYTES, Details, Pong, Standing};
+use crate::remote::wire::{CHUNK_BYTES, Pong, Standing};
 use crate::runtime::access::NodeAccess;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{Mailbox, NodeInput};
@@ -154,13 +154,11 @@ impl Host for NodeHost {
                 .commit_index
                 .max(status.applied_index + status.details.unapplied_commits),
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
-            details: Some(Details {
-                feature_level: status.feature_level,
-                cluster,
-                is_split: !status.details.split_from.is_empty(),
-                is_restored: self.is_restored,
-                name: status.node,
-            }),
+            feature_level: status.feature_level,
+            cluster,
+            is_split: !status.details.split_from.is_empty(),
+            is_restored: self.is_restored,
+            name: status.node,
         }
     }
 
