@@ -82,7 +82,7 @@ class Driver:
             logger.exception("%s has raised an exception", method)
 
     def _run(self, name: str, kind: str, args: list[object], kwargs: dict[str, object]) -> str:
-        # A command fails here only below feature level 3. Older nodes then do the same.
+        # A command fails here only if an old log has it. Its nodes have done the same.
         if kind_of(type(self._state), name) != kind:
             problem = f"{type(self._state).__name__} has no {kind} {name!r}"
             logger.error("%s", problem)

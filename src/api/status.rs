@@ -320,7 +320,7 @@ impl Liveness {
     /// or has restarted with its log. Otherwise it may be disconnected, and still work.
     ///
     /// Only a state machine learns this, in `on_liveness_change`, and the value is the same on all
-    /// nodes from feature level 3 on. In a [`Status`], it is `false`, so comparisons ignore it.
+    /// nodes. In a [`Status`], it is `false`, so comparisons ignore it.
     pub(crate) fn follows_stop(&self) -> bool {
         self.follows_stop
     }

@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 
 use crate::api::client::ledger::{Tracking, WriteKind};
 use crate::runtime::client_side::ClientSide;
-use crate::{Client, Config, PendingReply, RaftNode, Remote, Request, RequestError};
+use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError};
 
 use super::error::Error;
-use super::format::{self, Action, Effect, Outcome, Query, Refusal, Reply, refusal};
+use super::format::{self, Action, Command, Effect, Outcome, Query, Refusal, Reply, refusal};
 use super::legacy;
 use super::operation::Operation;
 use super::state::Shared;
@@ -160,7 +160,7 @@ impl Connection {
 
     /// Sends a command once. If it could not be created, the reply has already failed.
     pub fn send(&self, tracking: Tracking, action: Result<Action, String>) -> PendingReply<Reply> {
-        let command = action.map(|action| legacy::command_at(self.feature_level(), action));
+        let command = action.map(|action| Command::at(self.feature_level(), action));
         with_client!(self, client => client.command_as(tracking, command))
     }
 
@@ -238,13 +238,7 @@ impl Connection {
         query: &Query,
         may_wait: bool,
     ) -> Result<Option<T>, Error> {
-        fn request(query: &impl serde::Serialize, may_wait: bool) -> Request {
-            if may_wait { Request::watch(query) } else { Request::query(query) }
-        }
-        let request = match legacy::query_at(self.feature_level(), query) {
-            Some(query) => request(&query, may_wait),
-            None => request(&query.envelope(), may_wait),
-        };
+        let request = query.request_at(self.feature_level(), may_wait);
         let answer = with_client!(self, client => client.read_output(request)).await?;
         let answer = answer.ok_or("it is nested too deeply".into());
         answer.and_then(|it| format::parse_answer(&it)).map_err(|error| {

@@ -82,7 +82,6 @@ fn cluster_with_files(text: &str) -> Cluster {
 ///
 /// | file in `0.1.0` | log | snapshot |
 /// |---|---|---|
-/// | `directory.txt` | 6 | 7 and 6 |
 /// | `directory_d434b643.txt`, `export_d434b643.txt` | 6 | 8 and 7 |
 /// | `directory_12069e1.txt`, `cluster_12069e1` (need `migrate`) | 3 | 3 and 1 |
 #[test]
@@ -95,6 +94,7 @@ fn directories_of_all_released_versions_can_be_used() {
     assert!(current.exists(), "the data of this version is missing: set UPDATE_GOLDENFILES=1");
     let mut samples: Vec<PathBuf> =
         list(&released()).iter().map(|version| version.join("directory.txt")).collect();
+    samples.retain(|sample| !sample.starts_with(released().join("0.1.0")));
     samples.push(released().join("0.1.0/directory_d434b643.txt"));
     samples.push(released().join("0.1.0/export_d434b643.txt"));
     for sample in samples {

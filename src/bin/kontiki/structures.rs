@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::output::{Failure, Format, Outcome, print, print_table};
 use crate::requests::Session;
 
-/// Stands for the label of a client of release 0.1.0.
+/// Stands for the label of an owner that an older release has stored.
 pub const UNKNOWN_CLIENT: &str = "a client without a label";
 
 /// Fails unless the cluster has the shared structures. It only reads, because another state machine

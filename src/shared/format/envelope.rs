@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::api::state_machine::sealed::Internal;
 use crate::shared::legacy::{self, OldFormat};
 use crate::types::encoding::output::Output;
-use crate::{BoxError, Codec};
+use crate::{BoxError, Codec, Request};
 
 use super::{Action, Answer, NAME, Query, Refusal, VERSION};
 
@@ -20,6 +20,13 @@ const HEADER: &[u8] = br#"{"kontiki.shared":[3]}"#;
 pub struct Command {
     pub(in crate::shared) action: Action,
     pub(in crate::shared) old_format: Option<OldFormat>,
+}
+
+impl Command {
+    /// Returns the command for a cluster with this feature level.
+    pub(in crate::shared) fn at(level: u32, action: Action) -> Command {
+        Command { old_format: legacy::format_at(level, &action), action }
+    }
 }
 
 impl From<Action> for Command {
@@ -42,7 +49,8 @@ impl Codec for Command {
     fn decode(bytes: &[u8]) -> Result<Command, BoxError> {
         match bytes.strip_prefix(HEADER) {
             Some(action) => Ok(rmp_serde::from_slice::<Action>(action)?.into()),
-            None => legacy::read_command(bytes),
+            None => legacy::read_command(bytes)
+                .map(|(action, format)| Command { action, old_format: Some(format) }),
         }
     }
 }
@@ -57,6 +65,15 @@ pub struct QueryEnvelope<'a> {
 impl Query {
     pub fn envelope(&self) -> QueryEnvelope<'_> {
         QueryEnvelope { content: (VERSION, self) }
+    }
+
+    /// Returns a watch or a linearizable query for a cluster with this feature level.
+    pub fn request_at(&self, level: u32, may_wait: bool) -> Request {
+        fn request(json: &impl Serialize, may_wait: bool) -> Request {
+            if may_wait { Request::watch(json) } else { Request::query(json) }
+        }
+        let old = legacy::query_at(level, self);
+        old.map_or_else(|| request(&self.envelope(), may_wait), |old| request(&old, may_wait))
     }
 
     pub fn decode(json: &Value) -> Result<(Query, Option<OldFormat>), BoxError> {

@@ -4,16 +4,16 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
-use crate::shared::format::{Action, Answer, Command, End, Holder, Query, Refusal, Target};
+use crate::shared::format::{Action, Answer, End, Holder, Query, Refusal, Target};
 use crate::shared::format::{LEVEL, NAME, check_version};
 use crate::types::encoding::output::Output;
 
 use super::OldFormat::{self, One, Two};
 
-/// Returns the command for a cluster with this feature level. The level 0 is unknown.
-pub fn command_at(level: u32, action: Action) -> Command {
-    let old_format = (level < LEVEL).then(|| action_parts(&action)).flatten().map(|it| it.0);
-    Command { action, old_format }
+/// Returns the format of an action for a cluster with this feature level, unless it is the current one.
+/// The level 0 is unknown.
+pub fn format_at(level: u32, action: &Action) -> Option<OldFormat> {
+    (level < LEVEL).then(|| action_parts(action)).flatten().map(|(format, _)| format)
 }
 
 /// Returns the query for a cluster with this feature level, unless it has the current format.
@@ -75,7 +75,7 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
     })
 }
 
-pub fn read_command(bytes: &[u8]) -> Result<Command, BoxError> {
+pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
     // In a newer format, other bytes follow the JSON.
     let json = serde_json::Deserializer::from_slice(bytes).into_iter().next();
     let (format, kind, mut arguments) = parts_of(json.ok_or("the command is empty")??)?;
@@ -120,7 +120,7 @@ pub fn read_command(bytes: &[u8]) -> Result<Command, BoxError> {
         }
         _ => return Err(format!("{NAME} has no command {kind:?} in this version").into()),
     };
-    Ok(Command { action, old_format: Some(format) })
+    Ok((action, format))
 }
 
 pub fn read_query(json: &Value) -> Result<(Query, OldFormat), BoxError> {
@@ -164,7 +164,7 @@ pub fn write_reply(result: Result<Answer, Refusal>, format: OldFormat) -> Output
     Output::from_reply(&result).unwrap_or_else(|error| Output::Error(error.to_string()))
 }
 
-/// Reads the reply to a command of `command_at`.
+/// Reads the reply to a command of `write_command`.
 pub fn read_reply<T: DeserializeOwned>(json: Value) -> Result<Result<T, Refusal>, BoxError> {
     Ok(match from_value(json)? {
         Ok(answer) => Ok(from_value(from_pair(answer))?),

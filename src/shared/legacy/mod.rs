@@ -19,9 +19,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::RaftNode;
 
-use super::format::{Action, Command, Holder, LEVEL, Refusal};
+use super::format::{Action, Holder, LEVEL, Refusal};
 
-pub(super) use self::calls::{command_at, query_at, read_command, read_query, read_reply};
+pub(super) use self::calls::{format_at, query_at, read_command, read_query, read_reply};
 pub(super) use self::calls::{write_answer, write_command, write_reply};
 pub(super) use self::snapshot::{read_snapshot, write_snapshot};
 
@@ -54,14 +54,19 @@ impl Past {
 
     /// Records a command that is applied at this feature level, or refuses it like the nodes did that
     /// have applied it first.
-    pub fn admit(&mut self, command: &Command, level: u32) -> Result<(), Refusal> {
+    pub fn admit(
+        &mut self,
+        action: &Action,
+        format: Option<OldFormat>,
+        level: u32,
+    ) -> Result<(), Refusal> {
         let refuse = |reason: &str| Err((reason.to_string(), String::new()));
         let has_period = matches!(
-            command.action,
+            action,
             Action::Write { ttl_ms: Some(_), .. }
                 | Action::Claim { holder: Holder::Lease { .. }, .. }
         );
-        match command.old_format {
+        match format {
             // The leader has written ticks only with `tick_ms`, so a period might never have ended.
             Some(OldFormat::One) if has_period && !self.has_ticks && level < FORMAT_2_LEVEL => {
                 return refuse("no_ticks");
@@ -104,8 +109,8 @@ impl MemberLevel {
 }
 
 /// Returns the feature level for which a new command waits.
-pub(super) fn level_of(command: &Command) -> u32 {
-    command.old_format.map_or(LEVEL, |_| FORMAT_2_LEVEL)
+pub(super) fn level_of(format: Option<OldFormat>) -> u32 {
+    format.map_or(LEVEL, |_| FORMAT_2_LEVEL)
 }
 
 /// Returns whether the job of a claim with this label counts its attempts. Format 1 has neither.

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::BoxError;
 use crate::shared::StructureKind;
 use crate::shared::format::{ClaimId, Job, Text, check_version};
-use crate::shared::state::snapshot::{Claim, Saved, SavedClaim, SavedDelays, SavedJob};
-use crate::shared::state::snapshot::{SavedMap, SavedMaps, Timer};
+use crate::shared::state::saved::{Claim, Saved, SavedClaim, SavedDelays, SavedJob};
+use crate::shared::state::saved::{SavedMap, SavedMaps, Timer};
 
 use super::{OldFormat, Past};
 

@@ -3,7 +3,7 @@
 //! `maps`, `counters`, `queues`, `claims` and `delays` each own a table, `timers` their periods, and
 //! `journal` what they have in common. This file applies the commands, and makes the changes that
 //! involve several tables. `transaction` applies a transaction, `reads` answers the queries, and
-//! `pins` keeps the pages of long reads. `snapshot` saves the state.
+//! `pins` keeps the pages of long reads. `snapshot` saves the state, in the types of `saved`.
 
 mod claims;
 mod counters;
@@ -13,7 +13,8 @@ mod maps;
 mod pins;
 mod queues;
 mod reads;
-pub(super) mod snapshot;
+pub(super) mod saved;
+mod snapshot;
 mod timers;
 mod transaction;
 
@@ -76,7 +77,7 @@ impl Shared {
     /// Applies a command at this feature level.
     pub(super) fn execute(&mut self, command: Command, level: u32) -> Result<Answer, Refusal> {
         command.action.check_limits().map_err(|text| refuse(refusal::LIMIT, text))?;
-        self.past.admit(&command, level)?;
+        self.past.admit(&command.action, command.old_format, level)?;
         Ok(match command.action {
             Action::Write { map, key, value, expected, ttl_ms } => {
                 let (version, old) = self.maps.get(&map, &key).unzip();
@@ -309,7 +310,7 @@ impl Replicated for Shared {
     }
 
     fn feature_level_of(command: &Command) -> u32 {
-        legacy::level_of(command)
+        legacy::level_of(command.old_format)
     }
 
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {

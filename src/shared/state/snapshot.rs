@@ -1,11 +1,9 @@
 //! Saves and loads the state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{BufWriter, Write};
 
-use serde::{Deserialize, Serialize};
-
-use crate::shared::format::{NAME, Text};
+use crate::shared::format::NAME;
 use crate::shared::legacy::{self, Past};
 use crate::{BoxError, Restorable, StateView};
 
@@ -17,28 +15,12 @@ use super::journal::Journal;
 use super::maps::Maps;
 use super::pins::Pins;
 use super::queues::Queues;
-
-pub use super::claims::{Claim, SavedClaim};
-pub use super::delays::SavedDelays;
-pub use super::maps::{SavedMap, SavedMaps};
-pub use super::queues::SavedJob;
-pub use super::timers::Timer;
+use super::saved::Saved;
 
 /// The start of a snapshot. Every release reads the version in it.
 const HEADER: &[u8] = b"[3]";
 /// Higher than the revision of any real state, so that no later one overflows.
 const MAX_REVISION: u64 = 1 << 62;
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Saved {
-    pub revision: u64,
-    pub sessions: BTreeMap<Text, u64>,
-    pub counters: BTreeMap<Text, i64>,
-    pub maps: SavedMaps,
-    pub jobs: Vec<SavedJob>,
-    pub claims: Vec<SavedClaim>,
-    pub delays: SavedDelays,
-}
 
 impl Shared {
     /// The result shares all keys, values and jobs with the state.

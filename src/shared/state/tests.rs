@@ -443,7 +443,7 @@ fn step(
             Action::Transaction { claims, versions: Vec::new(), effects }
         }
     };
-    let command = legacy::command_at(level, action);
+    let command = Command::at(level, action);
     let bytes = crate::Codec::encode(&command).unwrap();
     assert_eq!(<Command as crate::Codec>::decode(&bytes).unwrap(), command);
     Some(state.execute(command, LEVEL).map(|answer| json!(answer)))

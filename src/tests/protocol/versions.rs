@@ -3,6 +3,7 @@
 use super::world::{MS, Plan, World};
 use crate::cluster::Failure;
 use crate::cluster::wire::message::{ConfChangeError, ConfChangeOutcome};
+use crate::types::ids::Index;
 use crate::types::membership::versions::{
     ClusterVersions, FEATURE_LEVEL, SupportedVersions, VersionRange,
 };
@@ -78,7 +79,8 @@ fn a_lower_limit_in_the_config_counts_as_feature_level_3() {
     world.nodes.iter_mut().for_each(|node| node.max_feature_level = Some(1));
     world.start_nodes(0..3);
     world.run_for(15_000 * MS);
-    assert_eq!(agreed(&world, 0).features, 3);
+    let (_, first) = world.protocol(0).memberships().at(Index(1)).expect("the bootstrap record");
+    assert_eq!((first.versions.features, agreed(&world, 0).features), (3, 3));
 }
 
 /// Found by a review: learners have no node id in the bootstrap record, so their versions were
