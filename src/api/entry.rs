@@ -29,8 +29,6 @@ pub struct Entry {
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
     is_validated: bool,
-    /// Whether this node has sent the command, and so passes its reply on.
-    is_own: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -104,7 +102,6 @@ impl Entry {
             program_version: 0,
             feature_level: u32::MAX,
             is_validated: true,
-            is_own: true,
             payload,
             id,
             value,
@@ -129,14 +126,6 @@ impl Entry {
     #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {
         self.feature_level
-    }
-
-    pub(crate) fn is_own(&self) -> bool {
-        self.is_own
-    }
-
-    pub(crate) fn with_origin(self, is_own: bool) -> Entry {
-        Entry { is_own, ..self }
     }
 
     pub(crate) fn with_feature_level(self, feature_level: u32) -> Entry {

@@ -298,19 +298,13 @@ impl AgreedState {
     }
 
     /// Makes the command in the current entry the newest one.
-    fn set_newest(
-        &mut self,
-        payload: &Bytes,
-        command: &Command<'_>,
-        feature_level: u32,
-        is_own: bool,
-    ) {
+    fn set_newest(&mut self, payload: &Bytes, command: &Command<'_>, feature_level: u32) {
         let payload = payload.clone();
         // Dropping the previous entry first lets the compiler build the new one in its place.
         self.newest = None;
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
-        let entry = entry.with_program_version(self.program_version).with_origin(is_own);
+        let entry = entry.with_program_version(self.program_version);
         let entry = entry.with_validation(legacy::validates_commands(feature_level));
         self.newest = Some(entry.with_feature_level(feature_level));
     }
@@ -795,7 +789,7 @@ impl ReplicatedState {
             // The node ends the command when it sees the new floor (`own_floor`).
             IdCheck::Stale => return self.state.sessions.skip(slot, seq, &mut self.state.values),
         };
-        self.state.set_newest(payload, command, self.feature_level, is_own);
+        self.state.set_newest(payload, command, self.feature_level);
         let output = self.call_state_machine(command.is_checked);
         if self.failure.is_some() {
             return;

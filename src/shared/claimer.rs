@@ -101,8 +101,7 @@ impl Claimer {
         if has_lease {
             owned.keep();
         }
-        // If another node has received the command first, the reply lacks the job.
-        if state.token.is_none() || matches!(target, Target::Job { .. }) && state.job.is_none() {
+        if state.token.is_none() {
             let query = Query::Claim { id, ticket: state.ticket };
             let Some(granted) = wait.until(&query).await? else { return Ok(None) };
             state = granted;

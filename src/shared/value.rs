@@ -28,13 +28,8 @@ where
              and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`"
         ))
     })?;
-    // A copy with other JSON can still be equal, because hash maps have no order.
-    let has_same_shape =
-        || inspect(value, Ordered::Tuples).and_then(|shape| shape.check_copy(&copy)).is_ok();
-    let mut again = Vec::with_capacity(text.len());
-    if serde_json::to_writer(&mut again, &copy).is_ok() && again == text.as_bytes()
-        || has_same_shape()
-    {
+    // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
+    if inspect(value, Ordered::Tuples).and_then(|shape| shape.check_copy(&copy)).is_ok() {
         return Ok(text);
     }
     Err(Error::Value(

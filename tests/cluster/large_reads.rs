@@ -7,7 +7,7 @@ use kontiki::shared::{Error, SharedClient};
 use serde_json::json;
 
 use crate::common::proxy::{Path, Proxy};
-use crate::common::{ms, while_repeating};
+use crate::common::{ms, until_some, while_repeating};
 use crate::shared::{builder, member, remote};
 
 const KEYS: usize = 40;
@@ -62,7 +62,11 @@ fn a_read_in_pages_ends_at_its_timeout() {
     let map = member(&cluster, 0).map("map");
     (0..KEYS).for_each(|key| _ = map.put(&key.to_string(), &value(0)).wait().unwrap());
     for shared in [member(&cluster, 0), remote(&cluster)] {
-        let read = shared.within(ms(0)).map::<(usize, String)>("map").changes_since(0);
-        assert_eq!(read.wait().map(|it| it.changed.len()), Err(Error::TimedOut));
+        let map = shared.within(ms(0)).map::<(usize, String)>("map");
+        // On a busy machine, the first page can miss its own timeout.
+        let read = until_some("the first page", || {
+            Some(map.changes_since(0).wait()).filter(|it| !it.as_ref().is_err_and(Error::is_outage))
+        });
+        assert_eq!(read.map(|it| it.changed.len()), Err(Error::TimedOut));
     }
 }

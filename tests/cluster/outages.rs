@@ -309,7 +309,7 @@ fn run_with_full_disk(scene: &mut Scene, leader: &str, wait: Wait<'_>) {
 /// Replaces the protocol versions in a `Hello`, as if the sender supported only a later one.
 fn replace_versions(datagram: &mut [u8]) {
     let hello = HEADER_LEN + 1;
-    if datagram[hello..].starts_with(&[1, 8, 9]) {
+    if datagram[hello..].starts_with(&[1, 9, 9]) {
         datagram[hello + 1..hello + 3].copy_from_slice(&[99, 99]);
         write_checksum(datagram);
     }

@@ -237,7 +237,7 @@ fn invalid_arguments_are_reported_with_exit_code_2() {
     for (arguments, expected) in [
         ([file, "node9"], "there is no node \"node9\""),
         (["no-such-file.json", "node0"], "no-such-file.json"),
-        (["Cargo.toml", "node0"], "TOML is not read"),
+        (["Cargo.toml", "node0"], "must be JSON (not TOML or YAML)"),
     ] {
         let ended = run(&arguments);
         let error = String::from_utf8_lossy(&ended.stderr);

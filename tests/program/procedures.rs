@@ -111,7 +111,8 @@ fn requests_print_json_without_control_characters() {
     assert_contains(&site.run("command text", 1), "not JSON");
     site.run(r#"command "\u001b[2J\u009b\u202e""#, 0);
     assert_eq!(site.run("query --local", 0), "\"\\u001b[2J\\u009b\\u202e\"\n");
-    assert_contains(&site.run("compare", 0), "node0, node1, node2");
+    // These nodes have no state machine.
+    assert_contains(&site.run("compare", 1), "nothing was compared");
     let metrics = site.run("metrics", 0);
     assert_eq!(metrics.matches("# TYPE kontiki_ready ").count(), 1);
     assert_eq!(metrics.matches("\nkontiki_ready{").count(), 3);

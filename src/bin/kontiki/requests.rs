@@ -87,12 +87,18 @@ impl Session {
         {
             print(format!("{key}: {}", names(key)))?;
         }
-        match names("different").is_empty() {
-            true => Ok(()),
-            false => {
-                Err(Failure::ProblemFound(format!("the states differ at entry {}", reply.index)))
-            }
+        if !names("different").is_empty() {
+            return Err(Failure::ProblemFound(format!(
+                "the states differ at entry {}",
+                reply.index
+            )));
         }
+        if names("equal").is_empty() {
+            let reason = "nothing was compared: most voters are late, have no state machine, or \
+                          have another program version; try again if they are late";
+            return Err(Failure::NothingChanged(reason.into()));
+        }
+        Ok(())
     }
 }
 

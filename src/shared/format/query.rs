@@ -62,7 +62,7 @@ pub struct ClaimState {
     pub ticket: u64,
     /// `None` while it waits.
     pub token: Option<u64>,
-    /// In the reply to a command, only the node that has sent it attaches the job.
+    /// Every node attaches it to a reply, because replies are part of the replicated state.
     pub job: Option<Text>,
     /// The number of times that the job has returned.
     pub attempts: u32,

@@ -69,7 +69,7 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
         | Action::Retry { .. }
         | Action::Discard { .. } => {
             let mut pair = to_pair(json!(action));
-            convert_enums(&mut pair[1], to_pair);
+            enums_in(&mut pair[1]).for_each(|it| *it = to_pair(it.take()));
             (Two, pair)
         }
     })
@@ -77,8 +77,9 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
 
 pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
     // In a newer format, other bytes follow the JSON.
-    let json = serde_json::Deserializer::from_slice(bytes).into_iter().next();
-    let (format, kind, mut arguments) = parts_of(json.ok_or("the command is empty")??)?;
+    let mut values = serde_json::Deserializer::from_slice(bytes).into_iter();
+    let (format, kind, arguments) = parts_of(values.next().ok_or("the command is empty")??)?;
+    values.next().map_or(Ok(()), |_| Err("further bytes follow the command"))?;
     let action = match (format, &*kind) {
         (One, "write") => {
             let (map, key, value, expected, ttl_ms) = from_value(arguments)?;
@@ -111,12 +112,16 @@ pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
             Action::Release { id, end: if is_done { End::Done } else { End::NotDone } }
         }
         (Two, "withdraw") => {
-            let id = arguments.get_mut("id").map(Value::take).unwrap_or_default();
+            let id = read_variant(json!([kind, arguments]))?["withdraw"]["id"].take();
             Action::Release { id: from_value(id)?, end: End::Unused }
         }
         (Two, "join" | "claim" | "renew" | "break" | "transaction" | "retry" | "discard") => {
-            convert_enums(&mut arguments, from_pair);
-            from_value(json!({ kind: arguments }))?
+            match from_value(read_variant(json!([kind, arguments]))?)? {
+                Action::Join { delay_ms: None, .. } | Action::Claim { label: None, .. } => {
+                    return Err("the delay or the label is null".into());
+                }
+                action => action,
+            }
         }
         _ => return Err(format!("{NAME} has no command {kind:?} in this version").into()),
     };
@@ -191,17 +196,54 @@ fn parts_of(mut message: Value) -> Result<(OldFormat, String, Value), BoxError> 
     }
 }
 
-/// Converts the enums in the arguments of an action.
-fn convert_enums(arguments: &mut Value, convert: fn(Value) -> Value) {
-    for (name, value) in arguments.as_object_mut().into_iter().flatten() {
-        match (name.as_str(), value) {
-            ("target" | "holder", value) => *value = convert(value.take()),
-            ("effects", Value::Array(all)) => {
-                all.iter_mut().for_each(|it| *it = convert(it.take()))
-            }
-            _ => {}
-        }
+/// Converts a variant of format 2 to `{KIND: {NAME: FIELD, ...}}`. It must accept exactly what the
+/// previous release accepts, because a node stops at a committed command that it cannot decode. So
+/// the fields may stand in order, and none may be missing.
+fn read_variant(pair: Value) -> Result<Value, BoxError> {
+    let (kind, fields): (String, Value) = from_value(pair)?;
+    let names: &[&str] = match &*kind {
+        "join" => &["member", "delay_ms"],
+        "claim" => &["id", "target", "holder", "label"],
+        "renew" => &["ids"],
+        "withdraw" => &["id"],
+        "break" => &["lock", "token", "has_delay"],
+        "transaction" => &["claims", "versions", "effects"],
+        "retry" | "discard" => &["queue", "number"],
+        "lock" => &["name", "may_wait", "value"],
+        "job" => &["queue", "max_attempts"],
+        "key" => &["map", "key", "value"],
+        "member" => &["name", "session"],
+        "lease" => &["ttl_ms"],
+        "put" => &["map", "key", "value", "ttl_ms"],
+        "remove" => &["map", "key"],
+        "add" => &["counter", "amount"],
+        "set" => &["counter", "value"],
+        "push" => &["queue", "job", "delay_ms"],
+        _ => return Err(format!("{NAME} has no kind {kind:?} in this version").into()),
+    };
+    let values = match fields {
+        Value::Array(values) => values,
+        Value::Object(mut named) => names.iter().map_while(|name| named.remove(*name)).collect(),
+        _ => Vec::new(),
+    };
+    if values.len() != names.len() {
+        return Err(format!("{kind:?} needs the fields {names:?}").into());
     }
+    let mut fields = Value::from_iter(names.iter().copied().zip(values));
+    for nested in enums_in(&mut fields) {
+        *nested = read_variant(nested.take())?;
+    }
+    Ok(Map::from_iter([(kind, fields)]).into())
+}
+
+/// Returns the enums in the arguments of an action.
+fn enums_in(arguments: &mut Value) -> impl Iterator<Item = &mut Value> {
+    let fields = arguments.as_object_mut().into_iter().flatten();
+    fields.flat_map(|(name, value)| match (name.as_str(), value) {
+        ("target" | "holder", value) => std::slice::from_mut(value),
+        ("effects", Value::Array(effects)) => effects,
+        _ => &mut [],
+    })
 }
 
 /// Converts `{KIND: FIELDS}` to `[KIND, FIELDS]`.

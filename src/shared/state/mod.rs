@@ -299,14 +299,7 @@ impl Replicated for Shared {
 
     fn apply(&mut self, command: Command, entry: &Entry) -> Result<Reply, Fatal> {
         let old_format = command.old_format;
-        let mut result = self.execute(command, entry.feature_level());
-        // Every node stores the reply, but only one client reads it.
-        if let (Ok(Answer::Claim(Some(state))), None, false) =
-            (&mut result, old_format, entry.is_own())
-        {
-            state.job = None;
-        }
-        Ok(Reply::new(result, old_format))
+        Ok(Reply::new(self.execute(command, entry.feature_level()), old_format))
     }
 
     fn feature_level_of(command: &Command) -> u32 {

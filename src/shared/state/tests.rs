@@ -197,20 +197,39 @@ fn a_command_changes_nothing_below_its_level() {
 }
 
 #[test]
-fn only_the_node_of_the_client_attaches_a_job() {
-    let jobs = [true, false].map(|is_own| {
-        let mut state = Shared::default();
-        run(&mut state, Action::Push { queue: "a".into(), job: "1".into() }).unwrap();
-        let (id, target) = ((0, 1), Target::Job { queue: "a".into(), max_attempts: None });
-        let take = Action::Claim { id, target, holder: LEASE, label: Some("".into()) };
-        let entry = Entry::new(1, 1, &()).unwrap().with_origin(is_own);
-        let reply = Replicated::apply(&mut state, take.into(), &entry).unwrap();
-        let reply: format::ClaimState = format::parse_reply(&reply.0).unwrap().unwrap();
-        let later = state.read(Query::Claim { id, ticket: reply.ticket }, true).unwrap();
-        assert_eq!(json!(later)["job"], "1");
-        reply.job
-    });
-    assert_eq!(jobs, [Some("1".into()), None]);
+fn old_commands_are_decoded_exactly_as_by_the_previous_release() {
+    let is_valid = |rest: &str| {
+        let command = format!(r#"{{"kontiki.shared":[2,{rest}"#);
+        <Command as crate::Codec>::decode(command.as_bytes()).is_ok()
+    };
+    let transaction = |effect| format!(r#""transaction",[[],[],[{effect}]]]}}"#);
+    let valid = [
+        r#""withdraw",[[1,2]]]}"#.to_string(),
+        r#""renew",{"ids":[],"other":1}]} "#.to_string(),
+        transaction(r#"["set",["c",1]]"#),
+        transaction(r#"["put",{"map":"m","key":"k","value":"1","ttl_ms":null}]"#),
+    ];
+    let invalid = [
+        r#""withdraw",[[1,2]]]} 1"#.to_string(),
+        r#""join",{"member":"a","delay_ms":null}]}"#.to_string(),
+        transaction(r#"["set",["c",1,2]]"#),
+        transaction(r#"{"set":{"counter":"c","value":1}}"#),
+        transaction(r#"["put",{"map":"m","key":"k","value":"1"}]"#),
+    ];
+    valid.iter().for_each(|command| assert!(is_valid(command), "{command}"));
+    invalid.iter().for_each(|command| assert!(!is_valid(command), "{command}"));
+}
+
+#[test]
+fn a_value_is_refused_if_another_variant_has_the_same_json() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[serde(untagged)]
+    enum Number {
+        Short(f32),
+        Long(f64),
+    }
+    let is_valid = |it| crate::shared::value::encode_value(&it, true).is_ok();
+    assert_eq!([Number::Short(0.1), Number::Long(0.1)].map(is_valid), [true, false]);
 }
 
 #[test]
