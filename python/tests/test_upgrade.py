@@ -148,8 +148,14 @@ def check_cluster(site, tokens):
         for build in BUILDS:
             assert site.ask(f"{build}-python", f"try {lock}") == "None", (build, lock)
     for build in BUILDS:
-        # A difference fails at once. A node can remain unchecked while it catches up.
-        eventually(lambda build=build: site.run(build, "compare") == f"equal: {', '.join(NAMES)}\n")
+        eventually(lambda build=build: are_equal(site, build))
+
+
+def are_equal(site, build):
+    # A difference fails at once. A node can remain unchecked while it catches up.
+    result = site.try_run(build, "compare")
+    assert result.returncode in (0, 1), result
+    return result.stdout == f"equal: {', '.join(NAMES)}\n"
 
 
 def replace(site, name, build):

@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::common::address;
 use crate::common::processes::{NAMES, Node};
 use crate::common::program::program;
 use crate::common::temp_dir::TempDir;
+use crate::common::{address, until};
 use crate::{assert_contains, kontiki, run_in};
 
 /// A folder with the files of `kontiki init`, and the nodes that run in it.
@@ -146,6 +146,12 @@ fn members_are_added_removed_and_made_the_leader() {
     let mut site = Site::new();
     site.run("transfer node1", 0);
     assert_contains(&site.run("status", 0), "node1 leads");
+    // Only voters that are up count for the warning.
+    crate::common::until("all members are up", || {
+        let status: Value = serde_json::from_str(&site.run("status --json", 0)).expect("JSON");
+        let members = status["node1"]["members"].as_array().expect("members");
+        members.iter().all(|member| member["liveness"]["up"] == true)
+    });
     assert_contains(&site.run("remove node2", 1), "survives 0 failures instead of 1");
     site.run("remove nobody", 1);
     assert_contains(&site.run("add node3", 1), "HOST:PORT");

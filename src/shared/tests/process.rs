@@ -468,7 +468,7 @@ impl Claim {
         let sent_at = Duration::from_millis(self.process.world.now.get());
         let request = match self.member_token {
             Some(_) => Request::Confirm(self.id),
-            None => Request::Command(Action::Renew { ids: vec![self.id] }.into()),
+            None => Request::Command(Action::Renew { ids: vec![self.id] }),
         };
         match self.process.receive::<[bool; 1]>(self.process.send(request)).await? {
             [true] => self.update(|tenure, now| tenure.on_confirmed(sent_at, now)),
