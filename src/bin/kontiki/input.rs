@@ -102,8 +102,10 @@ fn check_float(text: &str) -> Result<(), String> {
     let digits = significant_digits(text);
     // Many programs write 0.1 with 17 digits, as 0.10000000000000001. No `f64` has 800 digits.
     let rounded = format!("{float:.*e}", digits.len().clamp(1, 800) - 1);
-    let keeps_digits =
-        [rounded, number.to_string()].iter().any(|text| significant_digits(text) == digits);
+    // Two shortest texts can be equally close, and Rust's `Debug` then chooses the other one.
+    let keeps_digits = [rounded, number.to_string(), format!("{float:?}")]
+        .iter()
+        .any(|text| significant_digits(text) == digits);
     let is_integer = !text.contains(['.', 'e', 'E']);
     match keeps_digits && !is_integer {
         true => Ok(()),
@@ -121,6 +123,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn both_shortest_texts_of_a_float_are_accepted() {
+        assert!(parse_request("[1507494398055289.2, 1507494398055289.3]").is_ok());
+    }
 
     #[test]
     fn only_numbers_that_change_are_refused() {

@@ -305,7 +305,9 @@ fn queues_owners_and_the_list() {
         site.run(&format!("retry jobs {}", job["id"]), 4);
 
         site.run("owner leader", 4);
-        let guard = shared.lock("leader").publishing(&[7]).acquire().wait().expect("a free lock");
+        // The lease outlasts the pauses of a busy machine.
+        let lock = shared.lease(std::time::Duration::from_secs(60)).lock("leader");
+        let guard = lock.publishing(&[7]).acquire().wait().expect("a free lock");
         let owner = json!({"token": guard.token(), "label": "member", "value": [7]});
         assert_includes(&site.json("owner leader --json", 0)["owner"], owner);
         site.run("lock leader --try -- true", 124);
