@@ -147,7 +147,7 @@ fn members_are_added_removed_and_made_the_leader() {
     site.run("transfer node1", 0);
     assert_contains(&site.run("status", 0), "node1 leads");
     // Only voters that are up count for the warning.
-    crate::common::until("all members are up", || {
+    until("all members are up", || {
         let status: Value = serde_json::from_str(&site.run("status --json", 0)).expect("JSON");
         let members = status["node1"]["members"].as_array().expect("members");
         members.iter().all(|member| member["liveness"]["up"] == true)
@@ -168,7 +168,7 @@ fn members_are_added_removed_and_made_the_leader() {
 
     // The host of a member is gone forever.
     site.destroy("node2");
-    crate::common::until("node2 to be down", || site.run("status", 4).contains("survives 0"));
+    until("node2 to be down", || site.run("status", 4).contains("survives 0"));
     site.run("remove node2", 0);
     assert_eq!(site.voters(), ["node0", "node3"]);
     assert_eq!(site.run("query", 0), "1\n");
