@@ -124,7 +124,7 @@ fn another_voter_leads_if_the_state_machine_of_the_leader_hangs() {
     assert_eq!(lines(&cluster.names[leader], "asks another voter to lead").len(), 1);
 }
 
-/// `stop` waits 3 s for pending commands, which is 600 calls here, and then only for the current call
+/// `stop` waits 3 s for pending commands, which is 430 calls here, and then only for the current call
 /// of `apply`. After a restart, each committed entry is applied exactly once.
 /// Pitfall: stop-waits-for-backlog.
 #[test]
@@ -139,13 +139,13 @@ fn stop_waits_only_for_the_current_call_of_apply() {
     });
     let node = start_node(&config, "single");
     ask(&node, json!("before"));
-    apply_ms.store(5, Ordering::SeqCst);
+    apply_ms.store(7, Ordering::SeqCst);
     let pending_requests: Vec<Pending> =
         (0..SENT).map(|n| node.client_request(json!(n)).expect("accepted")).collect();
     until("some entries to be applied", || applied.load(Ordering::SeqCst) > 10);
     node.stop();
     let done = applied.load(Ordering::SeqCst);
-    assert!(done < SENT / 2, "stop waited for {done} calls");
+    assert!(done < SENT / 4, "stop waited for {done} calls");
     let replies =
         pending_requests.into_iter().filter_map(|mut pending| match pending.try_reply() {
             Ok(reply) => Some(reply.expect("a result for each request")),
@@ -184,7 +184,7 @@ fn stop_waits_only_for_the_current_query() {
     queries.swap_remove(10).wait().expect("an answer before the last query is executed");
     node.stop();
     let done = answered.load(Ordering::SeqCst);
-    assert!(done < SENT / 2, "stop waited for {done} queries");
+    assert!(done < SENT / 4, "stop waited for {done} queries");
 }
 
 /// Sends a slow query, which sends the next one while it runs. This ends when the node is stopped.
