@@ -250,6 +250,11 @@ pub mod bindings {
         remote.send_from(request, remote.client_side().origin(kind))
     }
 
+    /// Returns whether the config has the key `tick_ms`.
+    pub fn has_regular_ticks(config: &crate::Config) -> bool {
+        config.settings().tick_us.is_some()
+    }
+
     /// Like `RaftNode::stop`, but waits for this time, and returns the failures.
     pub fn stop(node: &RaftNode, limit: Duration) -> Result<(), CloseError> {
         node.stop_within(limit)

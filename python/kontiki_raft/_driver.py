@@ -33,6 +33,8 @@ class Driver:
         state = create()
         if not isinstance(state, Replicated):
             raise TypeError(f"{type(state).__name__} is not a subclass of Replicated")
+        if type(state).snapshot is Replicated.snapshot and not hasattr(state, "_kontiki_initial"):
+            state._kontiki_initial = json.loads(state.snapshot())
         return state
 
     def signatures(self) -> dict[str, object]:
@@ -41,6 +43,9 @@ class Driver:
         names = [name for name in dir(cls) if kind_of(cls, name) == "command"]
         commands = {name: _signature(getattr(self._state, name)) for name in names}
         return {"class_name": cls.__name__, "commands": commands}
+
+    def has_on_tick(self) -> bool:
+        return type(self._state).on_tick is not Replicated.on_tick
 
     def snapshot(self) -> bytes:
         return self._state.snapshot()

@@ -1,5 +1,6 @@
 """State machines that are Python classes."""
 
+import copy
 import inspect
 import json
 import sys
@@ -10,6 +11,9 @@ from . import _native
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+# The key in a snapshot that lists the attributes of `__init__` that a command has deleted.
+_DELETED = "(deleted)"
 
 if TYPE_CHECKING:
     from .pending import Pending
@@ -55,7 +59,10 @@ def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Paramet
 class Replicated:
     """The base of a state machine. Its attributes are the state, and are saved as JSON."""
 
-    __slots__ = ("__dict__", "log_position")
+    __slots__ = ("__dict__", "_kontiki_initial", "log_position")
+
+    # The attributes after `__init__`, once a node has the object.
+    _kontiki_initial: dict[str, object]
 
     log_position: tuple[int, int]
     """The index and the term of the command that is being applied."""
@@ -67,7 +74,7 @@ class Replicated:
         """Called with the tags of a member that has any, usually before it is reported as up."""
 
     def on_tick(self, time: float, index: int) -> None:
-        """Called with the cluster time in seconds, if the config has `tick_ms`."""
+        """Called with the cluster time in seconds, each second or at the interval of `tick_ms`."""
 
     def snapshot(self) -> bytes:
         """Saves the state. Define it and `restore` if JSON cannot keep the attributes."""
@@ -77,8 +84,17 @@ class Replicated:
             for name, value in vars(cls).items():
                 if isinstance(value, list | dict | set) and not name.startswith("__"):
                     raise TypeError(f"the class attribute {name} is not saved; set it in __init__")
-        return _native.encode_state(vars(self), "state").encode()
+        state = vars(self)
+        if deleted := [it for it in getattr(self, "_kontiki_initial", ()) if it not in state]:
+            state = {**state, _DELETED: deleted}
+        return _native.encode_state(state, "state").encode()
 
     def restore(self, snapshot: bytes) -> None:
-        """Replaces the whole state by a result of `snapshot`."""
-        self.__dict__ = json.loads(snapshot)
+        """Replaces the whole state by a result of `snapshot`.
+
+        An attribute that an older version of the class has not saved gets its initial value.
+        """
+        state = json.loads(snapshot)
+        deleted = state.pop(_DELETED, ())
+        state = copy.deepcopy(getattr(self, "_kontiki_initial", {})) | state
+        self.__dict__ = {name: value for name, value in state.items() if name not in deleted}

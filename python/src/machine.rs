@@ -15,22 +15,29 @@ use crate::signatures::Signatures;
 
 const NO_CALL: &str = "a Python class takes only the calls of its Client; the structures need a node with shared=True";
 
+/// The interval of `on_tick` without the key `tick_ms`.
+const DEFAULT_TICK: Duration = Duration::from_secs(1);
+
 pub struct PythonClass {
     driver: Py<PyAny>,
     /// The driver's method, which is too frequent to be found by name.
     apply: Py<PyAny>,
     validator: CommandValidator<MethodCall>,
+    /// `None` if the class has no `on_tick`, or the config has regular ticks.
+    next_tick: Option<Duration>,
 }
 
 impl PythonClass {
-    pub fn new(factory: &Py<PyAny>) -> Result<PythonClass, BoxError> {
+    pub fn new(factory: &Py<PyAny>, has_regular_ticks: bool) -> Result<PythonClass, BoxError> {
         let create = |py: Python<'_>| -> PyResult<PythonClass> {
             let driver = factory.call0(py)?;
             let signatures: Signatures = driver.call_method0(py, "signatures")?.extract(py)?;
             let validator = Arc::new(move |call: &MethodCall| {
                 Ok(signatures.check(&call.name, call.arguments, &call.keywords)?)
             });
-            Ok(PythonClass { apply: driver.getattr(py, "apply")?, driver, validator })
+            let has_hook: bool = driver.call_method0(py, "has_on_tick")?.extract(py)?;
+            let next_tick = (has_hook && !has_regular_ticks).then_some(Duration::ZERO);
+            Ok(PythonClass { apply: driver.getattr(py, "apply")?, driver, validator, next_tick })
         };
         Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
     }
@@ -138,7 +145,12 @@ impl Replicated for PythonClass {
     }
 
     fn on_tick(&mut self, time: Duration, index: u64) {
+        self.next_tick = self.next_tick.map(|_| time + DEFAULT_TICK);
         self.notify(("on_tick", time.as_secs_f64(), index));
+    }
+
+    fn next_tick(&self) -> Option<Duration> {
+        self.next_tick
     }
 }
 

@@ -119,7 +119,8 @@ impl Node {
             // The main thread of the node must never wait for the GIL.
             Some(factory) => {
                 let config = config.with(json!({"inline_apply_ms": 0}))?;
-                let class = move |_: &str| PythonClass::new(&factory);
+                let has_ticks = bindings::has_regular_ticks(&config);
+                let class = move |_: &str| PythonClass::new(&factory, has_ticks);
                 match is_shared {
                     true => config.state_machine(move |name| class(name).map(Shared::with)),
                     false => config.state_machine(class),

@@ -163,6 +163,53 @@ def test_a_class_sees_liveness_tags_and_ticks(start):
     eventually(lambda: Client(nodes[0]).all().wait()["node2"] is False)
 
 
+def test_on_tick_needs_no_key():
+    class Clock(Replicated):
+        def __init__(self):
+            self.times = []
+
+        def on_tick(self, time, index):
+            self.times.append(time)
+
+        @query
+        def all(self):
+            return self.times
+
+    with RaftNode(Config.local(["a"]), "a", Clock) as node:
+        eventually(lambda: len(Client(node).all().wait()) >= 2)
+        first, second, *_ = Client(node).all().wait()
+        assert second - first >= 0.999
+
+
+def test_a_snapshot_keeps_new_attributes_but_not_deleted_ones(tmp_path):
+    class Old(Replicated):
+        def __init__(self):
+            self.count, self.draft = 0, []
+
+        @command
+        def add(self):
+            self.count += 1
+            vars(self).pop("draft", None)
+
+        @query
+        def all(self):
+            return vars(self)
+
+    class New(Old):
+        def __init__(self):
+            super().__init__()
+            self.names = []
+
+    config = Config.local(["a"]).replace(data_dir=str(tmp_path), snapshot_every=5)
+    for version, expected in [(Old, {"count": 20}), (New, {"count": 40, "names": []})]:
+        with RaftNode(config, "a", version) as node:
+            for _ in range(20):
+                Client(node).add().wait()
+            assert Client(node).all().wait() == expected
+            eventually(lambda: any(tmp_path.glob("a/*snap*")))
+        del node
+
+
 def test_a_command_cannot_wait_for_its_own_node():
     class Nested(Replicated):
         @command

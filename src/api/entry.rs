@@ -28,6 +28,7 @@ pub struct Entry {
     program_version: u32,
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
+    cluster_created_us: u64,
     is_validated: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
@@ -101,6 +102,7 @@ impl Entry {
             term,
             program_version: 0,
             feature_level: u32::MAX,
+            cluster_created_us: 0,
             is_validated: true,
             payload,
             id,
@@ -130,6 +132,15 @@ impl Entry {
 
     pub(crate) fn with_feature_level(self, feature_level: u32) -> Entry {
         Entry { feature_level, ..self }
+    }
+
+    /// Returns `Membership::created_us` at this point of the log, while the entry is applied.
+    pub(crate) fn cluster_created_us(&self) -> u64 {
+        self.cluster_created_us
+    }
+
+    pub(crate) fn set_cluster_created(&mut self, unix_time_us: u64) {
+        self.cluster_created_us = unix_time_us;
     }
 
     pub(crate) fn with_validation(self, is_validated: bool) -> Entry {

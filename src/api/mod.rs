@@ -6,6 +6,7 @@
 //! - `client` contains requests and their replies, and `error` all errors.
 //! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
 //!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
+//!   `inner_ticks` lets a wrapped one request ticks.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` and `json_fields` write statuses and errors as JSON.
 
@@ -16,6 +17,7 @@ pub mod entry;
 pub mod error;
 pub mod event;
 pub mod health;
+pub mod inner_ticks;
 mod json;
 mod json_fields;
 pub mod metrics;

@@ -354,7 +354,8 @@ fn new_cluster(cx: &mut Context, members: Vec<Member>, now: Time) -> Join {
     let is_complete = known == members.voters().count();
     assert!(is_complete || cx.config.bootstrap_by_majority, "voters are missing: {members:?}");
     let versions = common_versions(cx, &members, now).expect("the voters are verified");
-    Join { cluster, record: Some(Membership { versions, ..members }) }
+    let record = Membership { versions, ..members }.created_at(cx.config.unix_start_us);
+    Join { cluster, record: Some(record) }
 }
 
 /// Handles a bootstrap record, or the current membership if the record is compacted.

@@ -12,6 +12,7 @@ use std::{fmt, io};
 use crate::api::client::{RequestResult, StateQuery};
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
+use crate::api::inner_ticks;
 use crate::api::state_machine::StateView;
 use crate::rsm::{Comparison, MachineDigest, ReplicatedState, SessionOutcome, StateFaults};
 use crate::types::encoding::snapshot::{self, SnapshotDraft, SnapshotSink};
@@ -353,6 +354,7 @@ fn perform_with<'a>(
     mut has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut results = UnreportedResults { outcomes, query_results: Vec::new() };
+    inner_ticks::take(); // this thread may have run the state machine of another node
     if let Some(snapshot) = &job.restore
         && let Err(failure) = restore(replica, snapshot, &mut results.outcomes)
     {
@@ -374,6 +376,7 @@ fn perform_with<'a>(
                     InternalEntry::Members(members) => {
                         replica.set_program_version(members.versions.program);
                         replica.set_feature_level(members.versions.features);
+                        replica.set_cluster_created(members.created_us);
                     }
                     InternalEntry::Tick(time_us) => replica.tick(*time_us),
                     InternalEntry::Restored(time_us) => replica.on_cluster_restore(*time_us),
@@ -391,9 +394,7 @@ fn perform_with<'a>(
         while let Some(change) = liveness_changes.next_if(|change| change.index <= index) {
             replica.on_liveness_change(change);
         }
-        if replica.tick_requests().is_undecided() {
-            replica.read_next_tick();
-        }
+        replica.follow_next_tick();
         if !continues(replica, &mut results, false) {
             return None;
         }
@@ -475,6 +476,7 @@ fn restore(
         format!("cannot restore the state from the snapshot at {index}: {error}")
     })?;
     replica.set_feature_level(snapshot.members.versions.features);
+    replica.set_cluster_created(snapshot.members.created_us);
     match replica.applied_entry() == (index, term) {
         true => Ok(()),
         false => {

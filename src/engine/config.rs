@@ -67,6 +67,7 @@ impl EngineConfig {
                 own,
                 others,
                 lost_log: None,
+                unix_start_us: 0,
                 cluster_name: settings.cluster_name.clone(),
                 versions: SupportedVersions {
                     program: config.effective_program_version(),

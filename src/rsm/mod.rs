@@ -208,6 +208,8 @@ pub(crate) struct ReplicatedState {
     state: AgreedState,
     /// The feature level of the cluster at the last applied entry. It comes from the membership.
     feature_level: u32,
+    /// `Membership::created_us` at the last applied entry.
+    cluster_created_us: u64,
     node_name: String,
     own_instance: NodeInstance,
     /// The sessions that were last reported as `Opened`, newest first, at most `MAX_OWN_SESSIONS`.
@@ -414,6 +416,7 @@ impl ReplicatedState {
         ReplicatedState {
             state: AgreedState::new(limits),
             feature_level: MIN_FEATURE_LEVEL,
+            cluster_created_us: 0,
             node_name: node_name.to_string(),
             own_instance,
             own_sessions: VecDeque::new(),
@@ -525,6 +528,11 @@ impl ReplicatedState {
         self.feature_level = feature_level;
     }
 
+    /// Sets the time at which the cluster was created, like `set_feature_level`.
+    pub fn set_cluster_created(&mut self, unix_time_us: u64) {
+        self.cluster_created_us = unix_time_us;
+    }
+
     /// Sets the cluster time, according to the last skipped entry, and notifies the state machine.
     pub fn tick(&mut self, time_us: u64) {
         self.state.time_us = self.state.time_us.max(time_us);
@@ -536,6 +544,13 @@ impl ReplicatedState {
         if let Some(state_machine) = &mut self.state_machine {
             let _call = self.callback_monitor.enter(Callback::Tick, index);
             state_machine.on_tick(Duration::from_micros(self.state.time_us), index);
+            if self.tick_requests.has_missed_inner_machine() {
+                let text = format_args!(
+                    "the state machine does not forward `on_tick` to `Shared`, so no key, lease or \
+                     delay ends. Forward it, or use `Shared::with`"
+                );
+                program_log::write(Level::Error, &self.node_name, text, Fields::default());
+            }
         }
     }
 
@@ -547,6 +562,14 @@ impl ReplicatedState {
         {
             let _call = self.callback_monitor.enter(Callback::ClusterRestore, index);
             state_machine.on_cluster_restore(Duration::from_micros(unix_time_us));
+        }
+    }
+
+    /// Keeps the requests for ticks that a later `read_next_tick` would miss. Follows each entry.
+    pub fn follow_next_tick(&mut self) {
+        self.tick_requests.read_inner();
+        if self.tick_requests.is_undecided() {
+            self.read_next_tick();
         }
     }
 
@@ -826,7 +849,8 @@ impl ReplicatedState {
         let Some(state_machine) = &mut self.state_machine else {
             return Some(Output::Json(Value::Null));
         };
-        let entry = self.state.newest.as_ref().expect("a command is being applied");
+        let entry = self.state.newest.as_mut().expect("a command is being applied");
+        entry.set_cluster_created(self.cluster_created_us);
         let call = self.callback_monitor.enter(Callback::Apply, entry.index);
         let error = if entry.index > self.machine_applied_index {
             match state_machine.apply_entry(entry, Internal(())) {

@@ -1,7 +1,7 @@
 //! The clock of a node. On Linux, Android and macOS, it continues while the machine is suspended.
 
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::types::ids::Time;
 
@@ -14,6 +14,12 @@ pub fn monotonic_time() -> Duration {
     static ORIGIN: LazyLock<Moment> = LazyLock::new(Moment::now);
     let origin = *ORIGIN;
     Moment::now().since(origin)
+}
+
+/// Returns the wall clock, in microseconds since 1970.
+pub(super) fn unix_time_us() -> u64 {
+    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    time.as_micros().try_into().unwrap_or(u64::MAX)
 }
 
 /// A point in time.

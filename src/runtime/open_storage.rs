@@ -2,7 +2,6 @@
 //! cluster. Gives an export its own ids. Renames the files of an obsolete log.
 
 use std::path::Path;
-use std::time::SystemTime;
 
 use log::Level;
 
@@ -42,9 +41,8 @@ pub(super) fn open(
         );
     }
     let address = &settings.node(name)?.address;
-    let unix_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let restore = Restore {
-        unix_time_us: unix_time.as_micros().try_into().unwrap_or(u64::MAX),
+        unix_time_us: super::clock::unix_time_us(),
         feature_level: level_limit(settings.max_feature_level).min(FEATURE_LEVEL),
     };
     if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?], restore)? {

@@ -15,7 +15,7 @@
 //! the restore (`mark_restore`):
 //!
 //! ```text
-//!   old log │ replacements, higher feature levels, Restored │ first entry of the new leader
+//!   old log │ replacements, higher levels, time of creation, Restored │ first entry of the new leader
 //! ```
 
 use std::{io, slice};
@@ -97,8 +97,8 @@ pub(crate) fn detach(
     Some(PersistedState { node_id, hard, snapshot, log: new_log })
 }
 
-/// Raises the feature level of a cluster that `detach` has just created, and appends the entry that
-/// notifies the state machines of the restore.
+/// Raises the feature level of a cluster that `detach` has just created, and records its time. Appends
+/// the entry that notifies the state machines of the restore.
 pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
     let mut members = state.members().expect("a detached state has a member").1.clone();
     let term = state.log.last_term();
@@ -110,6 +110,10 @@ pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
         append(InternalEntry::Members(Box::new(members.clone())));
     }
     assert!(!members.versions.is_outdated(), "a restore with {:?}", members.versions);
+    let members = members.created_at(restore.unix_time_us);
+    if members.created_us != 0 {
+        append(InternalEntry::Members(Box::new(members)));
+    }
     append(InternalEntry::Restored(restore.unix_time_us));
 }
 

@@ -21,6 +21,7 @@ mod members_under_load;
 mod membership;
 mod memory_loss;
 mod monitoring;
+mod new_clusters;
 mod outages;
 mod persistent_machines;
 mod priorities;

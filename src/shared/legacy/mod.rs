@@ -81,6 +81,11 @@ impl Past {
         Ok(())
     }
 
+    /// Returns whether the state may have content that the old formats cannot save.
+    pub fn is_over(&self) -> bool {
+        self.format.is_none()
+    }
+
     pub fn on_tick(&mut self) {
         self.has_ticks = true;
     }

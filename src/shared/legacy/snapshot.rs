@@ -15,7 +15,7 @@ use crate::BoxError;
 use crate::shared::StructureKind;
 use crate::shared::format::{ClaimId, Job, Text, check_version};
 use crate::shared::state::saved::{Claim, Saved, SavedClaim, SavedDelays, SavedJob};
-use crate::shared::state::saved::{SavedMap, SavedMaps, Timer};
+use crate::shared::state::saved::{Origin, SavedMap, SavedMaps, Timer};
 
 use super::{OldFormat, Past};
 
@@ -36,7 +36,7 @@ pub fn write_snapshot(out: impl Write, saved: Saved, past: Past) -> serde_json::
     if format == Some(OldFormat::One) {
         return serde_json::to_writer(out, &(1, to_format_1(saved, has_ticks)));
     }
-    let Saved { revision, sessions, counters, maps, jobs, claims, delays } = saved;
+    let Saved { revision, sessions, counters, maps, jobs, claims, delays, .. } = saved;
     let state = Format2 { revision, has_ticks, sessions, counters, maps, jobs, claims, delays };
     serde_json::to_writer(out, &(2, state))
 }
@@ -52,7 +52,8 @@ pub fn read_snapshot(snapshot: &[u8]) -> Result<(Saved, Past), BoxError> {
     }
     let (IgnoredAny, state) = serde_json::from_slice(snapshot)?;
     let Format2 { revision, has_ticks, sessions, counters, maps, jobs, claims, delays } = state;
-    let saved = Saved { revision, sessions, counters, maps, jobs, claims, delays };
+    let origin = Origin::default();
+    let saved = Saved { revision, sessions, counters, maps, jobs, claims, delays, origin };
     Ok((saved, Past { format: Some(OldFormat::Two), has_ticks }))
 }
 
@@ -109,5 +110,6 @@ fn from_format_1(saved: Format1<SavedMap, Timer>) -> (Saved, bool) {
     });
     let (maps, delays) = (SavedMaps { horizon, restored_at: 0, maps }, SavedDelays::default());
     let (jobs, claims) = (jobs.collect(), claims.collect());
-    (Saved { revision, sessions, counters, maps, jobs, claims, delays }, has_ticks)
+    let origin = Origin::default();
+    (Saved { revision, sessions, counters, maps, jobs, claims, delays, origin }, has_ticks)
 }

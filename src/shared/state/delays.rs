@@ -76,11 +76,6 @@ impl Delays {
         self.by_lock.range::<str, _>((from, Bound::Unbounded)).next().map(|(name, _)| name)
     }
 
-    /// Returns the delay of a lock in milliseconds, or 0.
-    pub fn of_lock(&self, lock: &str) -> u64 {
-        self.by_lock.get(lock).map_or(0, |delay| delay.length_ms)
-    }
-
     /// Ends the session of a member that owns these locks. Must precede their next grants.
     pub fn end_session(
         &mut self,

@@ -9,6 +9,8 @@ use crate::shared::format::{MAX_STATE_BYTES, Refusal, refusal};
 const ITEM_BYTES: usize = 128;
 /// An answer gets no further items when they cost this number of bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// The revision of the empty state in every cluster. The version 0 requests a whole map.
+pub(super) const EMPTY_REVISION: u64 = 1;
 /// The step of the revision at a restore whose clock is behind the revision.
 const RESTORE_STEP: u64 = 1 << 32;
 /// The highest time of a restore, which is in the year 2112. It leaves room below 2^53, up to which
@@ -35,9 +37,8 @@ pub(super) struct Journal {
 }
 
 impl Default for Journal {
-    /// The version 0 requests a whole map, so no state has it.
     fn default() -> Journal {
-        Journal { revision: 1, bytes: 0, changes: Vec::new() }
+        Journal { revision: EMPTY_REVISION, bytes: 0, changes: Vec::new() }
     }
 }
 
@@ -47,7 +48,7 @@ impl Journal {
         self.revision
     }
 
-    /// Skips the numbers that the old cluster, or another restore of the same backup, may have used.
+    /// Skips the numbers that an earlier cluster, or another restore of the same backup, may have used.
     /// On average, a cluster uses fewer than one number per microsecond.
     pub fn skip_to(&mut self, unix_time: Duration) {
         let time_us = unix_time.as_micros().min(MAX_RESTORE_US.into()) as u64;

@@ -2,7 +2,7 @@
 //!
 //! A removed key stays as a *tombstone*, so that watchers learn of its removal. When the oldest
 //! tombstone is dropped, its version becomes the *horizon* of its map. A watcher that is older than
-//! the horizon, or than the last restore, receives the whole map.
+//! the horizon, or than its cluster, receives the whole map.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::Topic;
 use crate::shared::format::{Change, Page, Text};
 
-use super::journal::{Journal, PAGE_BYTES, cost};
+use super::journal::{EMPTY_REVISION, Journal, PAGE_BYTES, cost};
 use super::timers::{Timer, Timers};
 
 /// Maximum number of tombstones in all maps. Part of the format.
@@ -52,7 +52,7 @@ pub(super) struct Maps {
     tombstones: BTreeMap<u64, Text>,
     /// The horizon of the maps that have neither keys nor tombstones.
     horizon: u64,
-    /// The revision after the last restore, or 0.
+    /// The revision after the last restore or the creation of the cluster, or 0.
     restored_at: u64,
     timers: Timers<(Text, Text)>,
 }
@@ -191,11 +191,12 @@ impl Maps {
         let empty = MapState { horizon: self.horizon, ..MapState::default() };
         let (state, known) = (self.by_name.get(map).unwrap_or(&empty), after.max(base));
         let item = if let Keys::One(key) = keys { state.items.get(key) } else { None };
+        let restored_at = if known == EMPTY_REVISION { 0 } else { self.restored_at };
         let horizon = match item {
             // The client knows this write, so a loop of `get` and a watch still waits.
             Some(item) if item.version == known && item.value.is_some() => 0,
-            Some(_) => self.restored_at,
-            None => self.restored_at.max(state.horizon),
+            Some(_) => restored_at,
+            None => restored_at.max(state.horizon),
         };
         let is_reset = !(horizon.max(1)..=revision).contains(&known);
         let (after, base) = if is_reset { (0, revision) } else { (after, base) };

@@ -1,7 +1,7 @@
 //! The state machine of the shared structures.
 //!
 //! `maps`, `counters`, `queues`, `claims` and `delays` each own a table, `timers` their periods, and
-//! `journal` what they have in common. This file applies the commands, and makes the changes that
+//! `journal` what they have in common. `origin` separates the state from earlier clusters. This file applies the commands, and makes the changes that
 //! involve several tables. `transaction` applies a transaction, `reads` answers the queries, and
 //! `pins` keeps the pages of long reads. `snapshot` saves the state, in the types of `saved`.
 
@@ -10,6 +10,7 @@ mod counters;
 mod delays;
 mod journal;
 mod maps;
+mod origin;
 mod pins;
 mod queues;
 mod reads;
@@ -24,6 +25,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::api::inner_ticks;
 use crate::api::state_machine::ReadResult;
 use crate::api::state_machine::sealed::Internal;
 use crate::types::encoding::output::Output;
@@ -32,8 +34,9 @@ use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, T
 use self::claims::{Claim, Claims, Resource, SavedClaim};
 use self::counters::Counters;
 use self::delays::Delays;
-use self::journal::{Journal, refuse};
+use self::journal::{EMPTY_REVISION, Journal, refuse};
 use self::maps::Maps;
+use self::origin::Origin;
 use self::pins::Pins;
 use self::queues::Queues;
 use self::timers::Timer;
@@ -60,6 +63,7 @@ pub struct Shared {
     queues: Queues,
     claims: Claims,
     delays: Delays,
+    origin: Origin,
     pins: Pins,
 }
 
@@ -72,6 +76,33 @@ impl Shared {
 
     pub(super) fn has_claim(&self, id: ClaimId) -> bool {
         self.claims.get(id).is_some()
+    }
+
+    /// Separates the state from all earlier clusters, before the first command of a new one.
+    fn enter_cluster(&mut self, created_us: u64) {
+        if !self.origin.enter(created_us) {
+            return;
+        }
+        self.past = Past::NONE;
+        let is_restored = self.journal.revision != EMPTY_REVISION;
+        // Unless a wrapper has hidden it, a restore has already raised the revision.
+        if self.journal.revision < created_us {
+            self.on_cluster_restore(Duration::from_micros(created_us));
+        }
+        if is_restored {
+            self.origin.start_delay(&mut self.journal);
+        }
+    }
+
+    /// Records the time for which the owner of a lock can miss its loss.
+    fn on_limit(&mut self, limit_ms: u64) {
+        if self.past.is_over() {
+            self.origin.on_limit(limit_ms);
+        }
+    }
+
+    fn publish_next_tick(&self) {
+        inner_ticks::publish(self.next_tick());
     }
 
     /// Applies a command at this feature level.
@@ -159,6 +190,7 @@ impl Shared {
         }
         if let Some(delay_ms) = delay_ms {
             self.delays.set_of_member(member.clone(), delay_ms);
+            self.on_limit(delay_ms);
         }
         Ok(*self.sessions.entry(member).or_insert_with(|| self.journal.next_number()))
     }
@@ -191,6 +223,9 @@ impl Shared {
                 }
                 let claim = Claim { value, ..Claim::new(StructureKind::Lock, name) };
                 self.journal.check_room(claim.cost(), 0)?;
+                if let Holder::Lease { ttl_ms } = holder {
+                    self.on_limit(ttl_ms);
+                }
                 claim
             }
             Target::Job { queue, max_attempts } => {
@@ -269,7 +304,9 @@ impl Shared {
     fn break_lock(&mut self, lock: Text, token: u64, has_delay: bool) -> bool {
         let owner = self.claims.owner(lock.clone()).filter(|(_, it)| it.token == Some(token));
         let Some((id, _)) = owner else {
-            return !has_delay && self.delays.cancel(&lock, token, &mut self.journal);
+            let Shared { delays, origin, journal, .. } = self;
+            return !has_delay
+                && (delays.cancel(&lock, token, journal) || origin.cancel(token, journal));
         };
         if has_delay {
             self.delay_next_owner(id);
@@ -299,7 +336,10 @@ impl Replicated for Shared {
 
     fn apply(&mut self, command: Command, entry: &Entry) -> Result<Reply, Fatal> {
         let old_format = command.old_format;
-        Ok(Reply::new(self.execute(command, entry.feature_level()), old_format))
+        self.enter_cluster(entry.cluster_created_us());
+        let result = self.execute(command, entry.feature_level());
+        self.publish_next_tick();
+        Ok(Reply::new(result, old_format))
     }
 
     fn feature_level_of(command: &Command) -> u32 {
@@ -343,12 +383,14 @@ impl Replicated for Shared {
         if liveness.up {
             self.delays.on_member_up(member, liveness.follows_stop(), &mut self.journal);
         }
+        self.publish_next_tick();
     }
 
     fn next_tick(&self) -> Option<Duration> {
         let Shared { maps, queues, claims, delays, .. } = self;
         [maps.next_tick_ms(), queues.next_tick_ms(), claims.next_tick_ms(), delays.next_tick_ms()]
             .into_iter()
+            .chain([self.origin.next_tick_ms()])
             .flatten()
             .min()
             .map(Duration::from_millis)
@@ -366,6 +408,8 @@ impl Replicated for Shared {
             self.grant(&(StructureKind::Queue, queue));
         }
         self.delays.tick(now_ms, &mut self.journal);
+        self.origin.tick(now_ms, &mut self.journal);
+        self.publish_next_tick();
     }
 
     /// The claims in a backup are outdated, and their tokens may be below those of later owners.
@@ -376,6 +420,7 @@ impl Replicated for Shared {
         ids.iter().for_each(|id| self.delay_next_owner(*id));
         self.end_claims(ids, End::Unused);
         self.maps.on_restore(&mut self.journal);
+        self.publish_next_tick();
     }
 }
 

@@ -9,6 +9,7 @@ use crate::shared::format::Text;
 pub use super::claims::{Claim, SavedClaim};
 pub use super::delays::SavedDelays;
 pub use super::maps::{SavedMap, SavedMaps};
+pub use super::origin::Origin;
 pub use super::queues::SavedJob;
 pub use super::timers::Timer;
 
@@ -21,4 +22,5 @@ pub struct Saved {
     pub jobs: Vec<SavedJob>,
     pub claims: Vec<SavedClaim>,
     pub delays: SavedDelays,
+    pub origin: Origin,
 }

@@ -33,12 +33,13 @@ impl Shared {
             jobs: self.queues.save(),
             claims: self.claims.save(),
             delays: self.delays.save(),
+            origin: self.origin.clone(),
         }
     }
 
     /// Returns `None` if a number is used twice, or exceeds the revision.
     fn load(saved: Saved, past: Past) -> Option<Shared> {
-        let Saved { revision, sessions, counters, maps, jobs, claims, delays } = saved;
+        let Saved { revision, sessions, counters, maps, jobs, claims, delays, origin } = saved;
         let taken = claims.iter().filter_map(|it| it.claim.job.as_ref());
         let (mut all_jobs, mut numbers) =
             (jobs.iter().map(|it| &it.job).chain(taken), BTreeSet::new());
@@ -53,6 +54,7 @@ impl Shared {
             queues: Queues::load(jobs, &mut journal),
             claims: Claims::load(claims, &mut journal)?,
             delays: Delays::load(delays),
+            origin,
             pins: Pins::default(),
             journal,
         })
@@ -89,6 +91,7 @@ impl Restorable for Shared {
             read().map_err(|error| format!("the snapshot is not one of {NAME}: {error}"))?;
         *self = Shared::load(saved, past)
             .ok_or("the snapshot of the shared structures contains impossible numbers")?;
+        self.publish_next_tick();
         Ok(())
     }
 }

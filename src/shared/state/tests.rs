@@ -307,7 +307,7 @@ fn join_and_claim(state: &mut Shared, member: &str, number: u64) {
 
 fn change(state: &mut Shared, member: &str, up: bool, follows_stop: bool) -> u64 {
     Replicated::on_liveness_change(state, member, Liveness::new(up, 9).after_stop(follows_stop));
-    restored(state).delays.of_lock("a")
+    restored(state).delay_ms("a")
 }
 
 #[test]
@@ -336,7 +336,7 @@ fn a_stop_a_restart_and_the_cluster_time_end_a_delay() {
     assert_eq!(change(&mut state, "a", true, true), 900, "it may have been replaced");
     let mut delay_at = |ms| {
         tick(&mut state, ms);
-        state.delays.of_lock("a")
+        state.delay_ms("a")
     };
     // The failure of the member may have been committed long after the first tick.
     assert_eq!([0, 1_000, 1_900, 1_901].map(&mut delay_at), [900, 900, 900, 0]);
@@ -355,7 +355,7 @@ fn the_number_of_delays_is_limited() {
             &mut journal,
         );
     }
-    assert_eq!(["0", "1"].map(|lock| delays.of_lock(lock)), [0, 900]);
+    assert_eq!(["0", "1"].map(|lock| delays.get(lock).map(|it| it.length_ms)), [None, Some(900)]);
 }
 
 #[test]

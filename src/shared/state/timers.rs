@@ -17,6 +17,11 @@ impl Timer {
     pub fn new(length_ms: u64) -> Timer {
         Timer { length_ms, end_ms: None }
     }
+
+    /// The cluster time is rounded down, so a period gets one more millisecond.
+    pub fn end_of(start_ms: u64, length_ms: u64) -> u64 {
+        (start_ms + 1).saturating_add(length_ms)
+    }
 }
 
 #[derive(Clone)]
@@ -62,9 +67,8 @@ impl<K: Ord + Clone> Timers<K> {
         let mut ended = Vec::new();
         while let Some((end, key)) = self.by_end.first().filter(|it| it.0 <= Some(now_ms)).cloned()
         {
-            // `now_ms` is rounded down, so a period gets one more millisecond.
             let begin =
-                |it: Timer| Timer { end_ms: Some((now_ms + 1).saturating_add(it.length_ms)), ..it };
+                |it: Timer| Timer { end_ms: Some(Timer::end_of(now_ms, it.length_ms)), ..it };
             self.set(&key, self.get(&key).filter(|_| end.is_none()).map(begin));
             ended.extend(end.map(|_| key));
         }

@@ -73,6 +73,9 @@ pub struct Membership {
     pub cluster: ClusterId,
     /// The versions that all members support.
     pub versions: ClusterVersions,
+    /// The Unix time of the bootstrap or the restore, in microseconds. It is 0 if the feature level
+    /// had no room for it then.
+    pub created_us: u64,
     /// The members, in order of name. Each name occurs once.
     pub members: Vec<Member>,
     /// The last former members, the oldest one first. They are notified of their removal, and do
@@ -167,6 +170,7 @@ impl Membership {
         Membership {
             cluster,
             versions: ClusterVersions::default(),
+            created_us: 0,
             members,
             removed: Vec::new(),
             history: ConfChangeHistory::default(),
@@ -202,10 +206,17 @@ impl Membership {
         conf
     }
 
-    /// Returns a copy without former members and history.
+    /// Returns a copy without former members, history and time of creation. So a node with a lower
+    /// feature level can read it, and say why it cannot join.
     pub fn current_only(&self) -> Membership {
         let versions = self.versions;
         Membership { versions, ..Membership::new(self.cluster, self.members.clone()) }
+    }
+
+    /// Returns a copy with the time of creation, if the feature level has room for it.
+    pub fn created_at(self, unix_time_us: u64) -> Membership {
+        let created_us = if self.versions.has_creation_time() { unix_time_us } else { 0 };
+        Membership { created_us, ..self }
     }
 
     /// Returns the approximate memory that this membership needs, in bytes. The result affects when

@@ -34,7 +34,8 @@ const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
 /// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
-/// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures.
+/// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures, and
+/// the time of creation in memberships.
 pub const FEATURE_LEVEL: u32 = 4;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 3;
@@ -136,6 +137,11 @@ impl ClusterVersions {
     /// Returns whether the feature level must rise before this build can propose commands.
     pub fn is_outdated(self) -> bool {
         self.features < MIN_FEATURE_LEVEL
+    }
+
+    /// Returns whether a membership may contain the time at which its cluster was created.
+    pub fn has_creation_time(self) -> bool {
+        self.features >= 4
     }
 
     /// Returns the lower feature level and the lower program version of the two.

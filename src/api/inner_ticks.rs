@@ -1,0 +1,19 @@
+//! Passes the tick that `Shared` needs to its node, past a state machine that wraps it.
+//!
+//! A wrapper that does not forward `next_tick` compiles and seems to work, but no key or lease would
+//! ever end. The node calls the wrapper in one thread, so a variable of this thread reaches it.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+thread_local!(static REQUEST: Cell<Option<Option<Duration>>> = const { Cell::new(None) });
+
+/// Publishes the result of `next_tick` after a change of the state.
+pub(crate) fn publish(next_tick: Option<Duration>) {
+    REQUEST.set(Some(next_tick));
+}
+
+/// Returns the last result that this thread has published since the previous call.
+pub(crate) fn take() -> Option<Option<Duration>> {
+    REQUEST.take()
+}
