@@ -109,7 +109,7 @@ fn demonstrate() -> Result<bool, Box<dyn Error>> {
     for (name, socket) in NAMES.iter().zip(sockets) {
         nodes[name] = json!({"ip": "127.0.0.1", "port": socket?.local_addr()?.port()});
     }
-    fs::write(&file, json!({"nodes": nodes, "data_dir": "data"}).to_string())?;
+    fs::write(&file, json!({ "nodes": nodes }).to_string())?;
     println!("starting three processes with logs in {}", folder.join("data").display());
 
     let next = AtomicU64::new(0);

@@ -205,7 +205,8 @@ fn coordinate() -> Result<(), BoxError> {
         nodes[name] = json!({"ip": "127.0.0.1", "port": at.port()});
     }
     // With other addresses than loopback, `accept_joins` needs a secret.
-    let cluster = json!({"nodes": nodes, "accept_joins": true, "remove_after_ms": "1m"});
+    let cluster =
+        json!({"nodes": nodes, "data_dir": false, "accept_joins": true, "remove_after_ms": "1m"});
     let config = Config::try_from(&cluster)?.state_machine(|_| Jobs::default());
     let voters = VOTERS.map(|name| RaftNode::new(&config, name).expect("a new node"));
     voters.iter().try_for_each(RaftNode::start)?;

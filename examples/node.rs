@@ -2,8 +2,8 @@
 //!
 //! Each input line is a request. The node prints the entries that the cluster commits. Start one
 //! such process for each node in the config, in separate terminals. Ctrl-D stops the node after its
-//! pending requests, Ctrl-C kills it. With `--data DIR`, the node stores its log in `DIR/NAME` and
-//! continues with it after a restart. Otherwise, the log is lost when the process ends. With
+//! pending requests, Ctrl-C kills it. The node stores its log in `data/NAME` next to the config
+//! file, and continues with it after a restart. `--data DIR` replaces the key `data_dir`. With
 //! `--watch`, the program prints one line per member instead of entries and events.
 //!
 //! ```text
@@ -48,7 +48,7 @@ const HELP: &str = r#"Each line is a request:
   :transfer NAME      makes a voter the leader
   :help               shows this help
 Ctrl-D stops the node after its pending requests, Ctrl-C kills it.
-With --data DIR, the log is stored in DIR/NAME. Otherwise, it is lost when the process ends.
+With --data DIR, the log is stored in DIR/NAME. The default is the data_dir of the config.
 With --watch, the node prints one line per member instead of entries and events."#;
 
 /// With this many pending requests, the node reads no further input lines.
@@ -121,7 +121,7 @@ fn run(Arguments { path, name, data, watch }: &Arguments) -> Result<ExitCode, Er
         None => println!("committed {}: {}", entry.index, entry.json()),
     });
     let events = config.events();
-    let has_data = data.as_ref().is_some_and(|dir| Path::new(dir).join(name).exists());
+    let has_data = config.node_dir(name).is_some_and(|dir| dir.exists());
     let node = RaftNode::new(&config, name)?;
     node.start()?;
     let recovered = has_data && node.check_committed_entry().role != Role::Uninitialized;

@@ -12,7 +12,7 @@
 //! # Your own state
 //!
 //! Implement [`Replicated`] for your data, and use it through a [`Client`]. This example runs three
-//! nodes in one program:
+//! nodes in one program, with their logs in memory:
 //!
 //! ```
 //! use kontiki::{BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated};
@@ -75,11 +75,12 @@
 //!     "node1": {"ip": "10.0.0.2", "port": 5565},
 //!     "node2": {"ip": "10.0.0.3", "port": 5565}
 //!   },
-//!   "data_dir": "/var/lib/my-program"
+//!   "secret_file": "cluster.key"
 //! }
 //! ```
 //!
-//! With `data_dir`, a node stores its log on disk, and otherwise in memory.
+//! `kontiki keygen cluster.key` creates the [secret](guide::security), which keeps other hosts out.
+//! Each node stores its log in the directory `data` next to the config file, or in `data_dir`.
 //!
 //! ```no_run
 //! // This example is not run as a test, because it needs three processes.
@@ -129,8 +130,8 @@
 //! 3. **Order.** The commands that one thread sends to one node are applied in the
 //!    [order of its calls](guide::requests#order). A command that ends with `Unknown` is applied in
 //!    its place or never.
-//! 4. **Durability.** Acknowledged commands survive the loss of any minority of the voters. With
-//!    `data_dir`, they also survive if all nodes are killed or lose power at the same time. A node
+//! 4. **Durability.** Acknowledged commands survive the loss of any minority of the voters. Unless
+//!    `data_dir` is `false`, they also survive if all nodes are killed or lose power at once. A node
 //!    that lost its log joins again on its own, and [`is_voter`](Status::is_voter) returns `true`
 //!    when it can vote again. Until then, it counts as lost. If a majority of the voters have lost
 //!    their logs, the cluster stops and reports this.
@@ -147,7 +148,7 @@
 //!    of its functions. [`inspect`] shows the contents of its files.
 //! 9. **Protected communication.** With a secret (see [`guide::security`]), nodes only accept
 //!    datagrams from nodes with the same secret, and each datagram only once. Without a secret,
-//!    make sure that only trusted hosts can reach the ports of the nodes.
+//!    a node uses only loopback, unless its config says `"secret": false`.
 //!
 //! # Feature flags
 //!

@@ -40,7 +40,8 @@ impl Cluster {
             nodes.insert(name.clone(), json!({"ip": "127.0.0.1", "port": port, "role": role}));
         }
         drop(held);
-        let config = Config::try_from(json!({ "nodes": nodes }))?.on_commit(fail_on_own_name);
+        let config = Config::try_from(json!({"nodes": nodes, "data_dir": false}))?
+            .on_commit(fail_on_own_name);
         let events = config.events();
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;

@@ -16,7 +16,7 @@ const VOTERS: usize = 5;
 pub fn table(workers: usize) -> Result<(), Box<dyn Error>> {
     let addresses = free_addresses(VOTERS + workers)?;
     let voters = (0..VOTERS).map(|it| (format!("voter{it}"), json!(addresses[it].to_string())));
-    let file = json!({"nodes": Map::from_iter(voters), "accept_joins": true});
+    let file = json!({"nodes": Map::from_iter(voters), "data_dir": false, "accept_joins": true});
     let observer = Config::try_from(file.clone())?;
     let (events, shared) = (observer.events(), Config::try_from(file)?);
     let mut nodes = Vec::new();

@@ -96,10 +96,8 @@ pub fn config_file(port: u16, settings: Settings) -> Value {
     let members: serde_json::Map<String, Value> = (0..NODES)
         .map(|number| (name(number), json!({"ip": address(number).ip(), "port": port})))
         .collect();
-    let mut file = json!({"nodes": members, "request_timeout_ms": 60_000});
-    if settings.sealed {
-        file["secret"] = json!(SECRET);
-    }
+    let mut file = json!({"nodes": members, "data_dir": false, "request_timeout_ms": 60_000});
+    file["secret"] = if settings.sealed { json!(SECRET) } else { json!(false) };
     if let Some(bytes) = settings.buffer_bytes {
         file["socket_buffer_bytes"] = json!(bytes);
     }

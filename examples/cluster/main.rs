@@ -9,7 +9,7 @@ use serde_json::json;
 
 fn main() -> Result<(), Box<dyn Error>> {
     env_logger::init(); // RUST_LOG=info shows the election
-    let config = Config::load("cluster.json")?;
+    let config = Config::local(["node0", "node1", "node2"])?; // free ports, logs in memory
     let names: Vec<String> = config.names().map(String::from).collect();
     let nodes = names
         .iter()
@@ -19,14 +19,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         node.start()?;
     }
 
-    // This program waits for a leader only to print its name. Requests can be sent before that.
-    wait_until("a leader", || nodes.iter().all(|node| leader(node).is_some()))?;
-    println!("{} is the leader", leader(&nodes[0]).unwrap_or_default());
-
-    // Every node accepts requests and forwards them to the leader.
+    // Every node accepts requests, and forwards them to the leader as soon as there is one.
     for value in 1..=5 {
-        let reply = nodes[1].client_request(json!({ "val": value }))?.wait()?;
-        println!("committed val {value} at index {} in term {}", reply.index, reply.term);
+        nodes[1].client_request(json!({ "val": value }))?.wait()?;
+        println!("committed val {value}");
     }
 
     // The other nodes may receive the commit index shortly after the reply.
@@ -40,10 +36,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         node.stop();
     }
     Ok(())
-}
-
-fn leader(node: &RaftNode) -> Option<String> {
-    node.check_committed_entry().leader
 }
 
 fn wait_until(what: &str, mut reached: impl FnMut() -> bool) -> Result<(), String> {

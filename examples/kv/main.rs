@@ -1,5 +1,5 @@
 //! A replicated key-value store for Redis clients. Each node is one process:
-//! `cargo run --release --package kontiki-kv -- cluster.json node0 --port 7000`.
+//! `cargo run --release --package kontiki-kv -- cluster.json node0 --port 7000 --data data/kv`.
 //!
 //! Every node accepts `QUIT` and all commands in `COMMANDS`, and answers them like Redis.
 //! Keys do not expire, and `SET` accepts only the options `NX`, `XX` and `GET`. The arguments of
@@ -74,7 +74,7 @@ Runs node NAME of the cluster in the file CONFIG and serves Redis clients.
   --port PORT       port for clients
   --bind IP         address for clients (default: 127.0.0.1)
   --clients COUNT   maximum number of clients (default: 1000)
-  --data DIR        stores the log in DIR/NAME
+  --data DIR        stores the log in DIR/NAME (default: the data_dir of the config)
   --redb            stores the state in DIR/NAME.redb (requires --data)";
 
 fn main() -> ExitCode {

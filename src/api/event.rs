@@ -25,8 +25,7 @@ const CHANNEL_EVENTS: usize = 1024;
 /// ```
 /// use kontiki::{Config, Event, RaftNode, Role};
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// let config = Config::new([("node0", free)])?;
+/// let config = Config::local(["node0"])?;
 /// let events = config.events();
 /// let node = RaftNode::new(config, "node0")?;
 /// node.start()?;

@@ -139,8 +139,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// Called once for each client entry, in the order of the log. The indexes have gaps, because
     /// the log also contains internal entries. After a restart, the new state machine first
-    /// receives the newest snapshot, if there is one, and then the entries after it. With
-    /// `data_dir`, an entry is durable on this node before this function is called. The new state
+    /// receives the newest snapshot, if there is one, and then the entries after it. With a log
+    /// on disk, an entry is durable on this node before this function is called. The new state
     /// and the result must both be deterministic.
     fn apply(&mut self, entry: &Entry) -> Value;
 
@@ -460,7 +460,7 @@ pub trait StateMachine: Any + Send {
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's
     /// log, it receives no queries until the log has caught up.
     ///
-    /// Use `data_dir`, so that the log survives, too. Never keep the state of another cluster, or a
+    /// Keep the log on disk, so that it survives, too. Never keep the state of another cluster, or a
     /// state that is newer than a restored backup. The state machine would skip entries that it
     /// has never applied. If the node detects this, it stops, or [`start`](crate::RaftNode::start)
     /// fails. It cannot detect it if the new log has already reached this index. A follower also

@@ -25,8 +25,7 @@ pub use crate::types::role::Role;
 /// use kontiki::{Config, RaftNode, Role};
 /// use serde_json::json;
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
 /// node.start()?;
 /// node.client_request(json!("a value"))?.wait()?;
 ///
@@ -185,8 +184,8 @@ impl Status {
 
     /// Returns whether this node is a voter, according to the committed configuration.
     ///
-    /// A node that has lost its log cannot vote until this function returns `true`. A node without
-    /// `data_dir` loses its log when its process ends. See also [`has_rejoined`](Status::has_rejoined).
+    /// A node that has lost its log cannot vote until this function returns `true`. A log in memory is
+    /// lost when its process ends. See also [`has_rejoined`](Status::has_rejoined).
     pub fn is_voter(&self) -> bool {
         let own = |member: &&MemberStatus| member.node_id == Some(self.node_id);
         self.members.iter().find(own).is_some_and(MemberStatus::is_voter)

@@ -172,22 +172,13 @@ impl<'a> EventLogger<'a> {
                     format!("datagrams are encrypted with secret {first}; also accepted: {others}");
                 (Level::Info, text)
             }
-            None if self.is_on_a_network() => {
+            None if !self.config.uses_only_loopback() => {
                 let text = "no secret_file is configured: every sender of a datagram is trusted";
                 (Level::Warn, text.to_string())
             }
             Some([]) | None => return,
         };
         log_while_stopped(self.mailbox, level, &text);
-    }
-
-    /// Returns whether the cluster uses any address other than loopback. A host name never counts
-    /// as loopback.
-    fn is_on_a_network(&self) -> bool {
-        let listens = self.config.listen_address(&self.mailbox.name);
-        let nodes = self.config.settings().nodes.iter().map(|node| node.address.socket_addr());
-        let is_loopback = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        nodes.chain(listens.map(Some)).any(|address| !address.is_some_and(is_loopback))
     }
 
     /// Warns of each problem with the encryption of received datagrams, once until it is solved. The

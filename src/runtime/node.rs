@@ -41,8 +41,7 @@ use crate::types::ids::NodeId;
 /// use kontiki::{Config, RaftNode, Role};
 /// use serde_json::json;
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
 /// assert_eq!(node.check_committed_entry().role, Role::Stopped);
 ///
 /// node.start()?;
@@ -103,10 +102,10 @@ impl RaftNode {
     /// [`Config`] or a reference to one.
     ///
     /// This function does almost everything that can fail when a node starts: it validates the
-    /// config, binds the UDP socket, locks the node's directory and recovers the log (with
-    /// `data_dir`), creates the state machine, and spawns the node's thread. It blocks until this is
-    /// done. The node does not communicate before it is [started](RaftNode::start), which spawns the
-    /// other threads. Without `data_dir`, its log is empty.
+    /// config, binds the UDP socket, creates and locks the node's directory, recovers the log,
+    /// creates the state machine, and spawns the node's thread. It blocks until this is done. The node
+    /// does not communicate before it is [started](RaftNode::start), which spawns the other threads.
+    /// A node that keeps its log in memory has no directory, and starts with an empty log.
     ///
     /// # Errors
     ///
@@ -114,9 +113,10 @@ impl RaftNode {
     /// [`guide::troubleshooting`](crate::guide::troubleshooting) describes what to do about each
     /// error.
     ///
-    /// - [`Error::Config`]: The config is invalid, or does not contain the name.
-    /// - [`Error::Io`]: The address cannot be bound, the directory cannot be locked (for example
-    ///   because another process uses it), the disk is full, or no thread can be created.
+    /// - [`Error::Config`]: The config is invalid, does not contain the name, or lacks a
+    ///   [secret](crate::guide::security) although an address is not loopback.
+    /// - [`Error::Io`]: The address cannot be bound, the directory cannot be written or locked (for
+    ///   example because another process uses it), the disk is full, or no thread can be created.
     /// - [`Error::Storage`]: The log is damaged, or belongs to another node or cluster.
     ///   [`inspect`](crate::inspect) shows details.
     /// - [`Error::Machine`]: The state machine cannot be created.
@@ -126,7 +126,8 @@ impl RaftNode {
     /// use kontiki::RaftNode;
     /// use serde_json::json;
     ///
-    /// let keys = json!({"nodes": {"node0": {"ip": "127.0.0.1", "port": free.port()}}});
+    /// let nodes = json!({"node0": {"ip": "127.0.0.1", "port": free.port()}});
+    /// let keys = json!({"nodes": nodes, "data_dir": false});
     /// let node = RaftNode::new(&keys, "node0")?;
     /// # drop(node);
     /// let error = RaftNode::new(&keys, "node1").unwrap_err();
@@ -138,14 +139,11 @@ impl RaftNode {
         C: TryInto<Config>,
         Error: From<C::Error>,
     {
-        let config: Config = config.try_into()?;
-        config.check_mistakes(name)?;
-        config.check_names(name)?;
+        let config = config.try_into()?.for_node(name)?;
         let poll = Poll::new().map_err(io_error("create the node's poll"))?;
         let waker = Waker::new(poll.registry(), runtime::WAKER)
             .map_err(io_error("create the node's waker"))?;
-        let directory = config.settings().data_dir.as_ref().map(|dir| dir.join(name));
-        let mailbox = Arc::new(Mailbox::new(name, waker, directory));
+        let mailbox = Arc::new(Mailbox::new(name, waker, config.node_dir(name)));
         let saved = PersistedState::empty(NodeId(runtime::random_nonzero()?));
         let stopped_node =
             Box::new(StoppedNode { poll, saved, contradiction: None, lost_log: None });
@@ -166,7 +164,7 @@ impl RaftNode {
     /// After [`stop`](RaftNode::stop) or a failure, this function binds the socket and locks the
     /// directory again, and blocks until this is done. The node then continues with its log, term
     /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
-    /// memory of a node may be inconsistent. Without `data_dir`, it then starts with an empty log
+    /// memory of a node may be inconsistent. Without a directory, it then starts with an empty log
     /// like a new process: it joins the cluster of the other nodes in its config as a new member.
     ///
     /// See [`RaftNode`] for an example.
@@ -176,7 +174,7 @@ impl RaftNode {
     /// After an error, the node is stopped and keeps its state. In addition to the errors of
     /// [`new`](RaftNode::new), there are these:
     ///
-    /// - [`Error::Storage`], or [`Error::Failed`] without `data_dir`: The node stopped because a
+    /// - [`Error::Storage`], or [`Error::Failed`] without a directory: The node stopped because a
     ///   leader contradicted one of its committed entries. It cannot start with the same log again.
     ///   The error contains instructions.
     /// - [`Error::Machine`]: The state machine has applied more entries than the log contains, and
@@ -275,8 +273,7 @@ impl RaftNode {
     /// ```
     /// # use kontiki::{Config, RaftNode, RequestError};
     /// # use serde_json::json;
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// let first = node.client_request(json!("first"))?;
     /// let second = node.client_request(json!("second"))?;

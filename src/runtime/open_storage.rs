@@ -1,6 +1,7 @@
 //! Opens the directory of a node before each start. Rejects a directory that belongs to another
 //! cluster. Gives an export its own ids. Renames the files of an obsolete log.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -20,15 +21,34 @@ use crate::types::membership::versions::{FEATURE_LEVEL, level_limit};
 
 use super::os_random::random_nonzero;
 
-/// Opens the log of node `name`. Returns `None` if the config has no `data_dir`.
+/// Opens the log of node `name`. Returns `None` if the node keeps its log in memory.
 pub(super) fn open(
     config: &Config,
     name: &str,
 ) -> Result<Option<(Wal<OsFiles>, PersistedState)>, Error> {
-    let settings = config.settings();
-    let Some(data_dir) = &settings.data_dir else { return Ok(None) };
-    let dir = data_dir.join(name);
-    let files = OsFiles::new(&dir)?;
+    let Some(dir) = config.node_dir(name) else { return Ok(None) };
+    open_dir(config.settings(), name, &dir).map(Some).map_err(add_remedy)
+}
+
+/// Adds the remedy to an error that is caused by the place of the directory.
+fn add_remedy(mut error: Error) -> Error {
+    use ErrorKind::{AlreadyExists, NotADirectory, PermissionDenied, ReadOnlyFilesystem};
+    if let Error::Io { doing, source } = &mut error
+        && [PermissionDenied, ReadOnlyFilesystem, NotADirectory, AlreadyExists]
+            .contains(&source.kind())
+    {
+        *doing += " (the node stores its log there; allow its user to write there, or set data_dir \
+                   to a writable directory)";
+    }
+    error
+}
+
+fn open_dir(
+    settings: &ValidatedConfig,
+    name: &str,
+    dir: &Path,
+) -> Result<(Wal<OsFiles>, PersistedState), Error> {
+    let files = OsFiles::new(dir)?;
     if !files.can_sync_dirs() {
         program_log::write(
             Level::Warn,
@@ -53,7 +73,7 @@ pub(super) fn open(
     }
     let new_node_id = NodeId(random_nonzero()?);
     let (wal, recovered) =
-        Wal::open(files, name, new_node_id, |saved| check_members(saved, settings, name, &dir))?;
+        Wal::open(files, name, new_node_id, |saved| check_members(saved, settings, name, dir))?;
     for path in &recovered.temporary_files {
         let text = format_args!("removed the temporary file {path}");
         program_log::write(Level::Info, name, text, Fields::default());
@@ -75,14 +95,14 @@ pub(super) fn open(
         ),
         Fields { term: Some(hard.term.0), ..Fields::default() },
     );
-    Ok(Some((wal, recovered.saved)))
+    Ok((wal, recovered.saved))
 }
 
-/// Renames the files of the log of node `name`, because the log is obsolete. Does nothing without a
-/// `data_dir`.
+/// Renames the files of the log of node `name`, because the log is obsolete. Does nothing for a
+/// log in memory.
 pub(super) fn rename_obsolete_log(config: &Config, name: &str) -> Result<(), Error> {
-    let Some(data_dir) = &config.settings().data_dir else { return Ok(()) };
-    let files = OsFiles::new(&data_dir.join(name))?;
+    let Some(dir) = config.node_dir(name) else { return Ok(()) };
+    let files = OsFiles::new(&dir)?;
     Ok(storage::rename_obsolete_log(&files)?)
 }
 
@@ -95,10 +115,8 @@ pub(super) fn lost_log(
     saved: &PersistedState,
 ) -> Result<Option<LogSummary>, Error> {
     let is_new = saved.hard.cluster.is_none() && saved.log.is_empty();
-    let Some(data_dir) = config.settings().data_dir.as_ref().filter(|_| is_new) else {
-        return Ok(None);
-    };
-    let obsolete_log = storage::read_obsolete_log(&data_dir.join(name))?;
+    let Some(dir) = config.node_dir(name).filter(|_| is_new) else { return Ok(None) };
+    let obsolete_log = storage::read_obsolete_log(&dir)?;
     Ok(obsolete_log.as_ref().and_then(summarize_lost_log))
 }
 

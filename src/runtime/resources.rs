@@ -29,7 +29,7 @@ pub(super) const SOCKET: Token = Token(1);
 pub(crate) struct NodeResources {
     pub(super) bound_socket: BoundSocket,
     pub(super) state_machine: Option<Box<dyn StateMachine>>,
-    /// The log on disk and the state that was recovered from it. `None` without `data_dir`.
+    /// The log on disk and the state that was recovered from it. `None` for a log in memory.
     pub(super) disk: Option<(Wal<OsFiles>, PersistedState)>,
     pub(super) secrets: Option<Keyring>,
     /// See `ClusterConfig::lost_log`.
@@ -140,7 +140,8 @@ mod tests {
     fn the_socket_has_buffers_of_the_configured_size() {
         let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let nodes = json!({"a": {"ip": free.ip(), "port": free.port()}});
-        let config = Config::try_from(json!({"nodes": nodes, "socket_buffer_bytes": 200_000}));
+        let keys = json!({"nodes": nodes, "data_dir": false, "socket_buffer_bytes": 200_000});
+        let config = Config::try_from(keys);
         let poll = mio::Poll::new().unwrap();
         let resources = open_resources(&config.unwrap(), "a", None, poll.registry()).unwrap();
         // Linux grants twice the requested size.

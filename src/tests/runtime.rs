@@ -64,8 +64,11 @@ fn a_node_without_a_disk_records_the_log_that_it_gives_up() {
     let free = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
     let [a, b] = free.map(|socket| socket.local_addr().unwrap().port());
     let config = Config::try_from(serde_json::json!({
-        "a": {"ip": "127.0.0.1", "port": a, "role": "learner"},
-        "b": {"ip": "127.0.0.1", "port": b},
+        "nodes": {
+            "a": {"ip": "127.0.0.1", "port": a, "role": "learner"},
+            "b": {"ip": "127.0.0.1", "port": b},
+        },
+        "data_dir": false,
     }))
     .unwrap();
     let leader = RaftNode::new(&config, "b").unwrap();

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use crate::common::{Cluster, ClusterBuilder, address, ask, ms, port, until};
+use crate::common::{Cluster, ClusterBuilder, address, ask, memory_config, ms, port, until};
 use kontiki::{Config, NodeAddress, RaftNode, Request};
 use serde_json::{Value, json};
 
@@ -115,14 +115,16 @@ fn address_in_the_membership_overrides_an_outdated_config() {
 #[test]
 fn host_names_are_resolved() {
     let names = ["a", "b", "c"].map(|name| (name, ("localhost", port())));
-    let config = Config::new(names).expect("valid host names");
+    // With a host name, a node listens on all interfaces.
+    let secret = json!({"secret": "0123456789abcdef".repeat(4)});
+    let config = memory_config(names).and_then(|it| it.with(secret.clone())).expect("host names");
     let nodes = names.map(|(name, _)| RaftNode::new(&config, name).expect("a new node"));
     nodes.iter().for_each(|node| node.start().expect("the node starts"));
     assert!(ask(&nodes[1], json!(1)).index <= nodes[1].check_committed_entry().commit_index);
     let address = format!("localhost:{}", port());
     let members = names.into_iter().map(|(name, at)| (name, at.into()));
     let members = members.chain([("d", NodeAddress::from(address.as_str()))]);
-    let config = Config::new(members).expect("valid host names");
+    let config = memory_config(members).and_then(|it| it.with(secret)).expect("host names");
     let added = RaftNode::new(config, "d").expect("a new node");
     added.start().expect("the node starts");
     let reply = ask(&nodes[0], Request::add_member("d", address.as_str()));

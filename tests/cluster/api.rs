@@ -13,8 +13,8 @@ use std::thread::{self};
 use crate::common::single::{
     FnStateMachine, Handle, single_node_config, start_node, without_deadlock,
 };
-use crate::common::{ClusterBuilder, address, ask, ms, until, wait_reply};
-use kontiki::{Config, Entry, Error, Pending, RaftNode, Request, RequestError, Role};
+use crate::common::{ClusterBuilder, address, ask, memory_config, ms, until, wait_reply};
+use kontiki::{Entry, Error, Pending, RaftNode, Request, RequestError, Role};
 use serde_json::{Value, json};
 
 // ---------------------------------------------------------------- new, start, stop
@@ -107,7 +107,7 @@ fn restarted_node_does_not_report_its_former_role() {
 #[test]
 fn address_is_exclusive_and_free_after_stop() {
     let address = address();
-    let config = Config::new([("single", address)]).expect("valid config");
+    let config = memory_config([("single", address)]).expect("valid config");
     for round in 0..30 {
         let node = RaftNode::new(&config, "single").expect("a free address");
         if round % 3 > 0 {
@@ -131,7 +131,7 @@ fn address_is_exclusive_and_free_after_stop() {
 #[test]
 fn failed_start_changes_nothing() {
     let address = address();
-    let config = Config::new([("single", address)]).expect("valid config");
+    let config = memory_config([("single", address)]).expect("valid config");
     let node = start_node(&config, "single");
     let index = ask(&node, json!("kept")).index;
     node.stop();
@@ -233,7 +233,7 @@ fn stop_ends_all_pending_requests() {
 #[test]
 fn threads_are_named_after_the_node_and_end_with_it() {
     let name = "a-name-longer-than-fifteen-bytes";
-    let config = Config::new([(name, address())]).expect("valid config");
+    let config = memory_config([(name, address())]).expect("valid config");
     let config = config.on_commit(|_, _| {});
     let node = RaftNode::new(&config, name).expect("the node is created");
     let thread_count = || crate::common::threads("a-name-longer-t").len();
@@ -347,7 +347,7 @@ impl<F: FnOnce() + Send> Wake for Calls<F> {
 fn node_can_be_dropped_by_its_callback() {
     let address = address();
     let handle = Handle::default();
-    let config = Config::new([("single", address)]).expect("valid config");
+    let config = memory_config([("single", address)]).expect("valid config");
     let shared = Arc::clone(&handle);
     let config = config.on_commit(move |_, entry| {
         if entry.value() == json!("drop") {
@@ -375,7 +375,7 @@ fn node_can_be_dropped_by_its_callback() {
 #[test]
 fn unstarted_node_can_be_dropped_by_a_callback() {
     let address = address();
-    let other = Config::new([("unstarted", address)]).expect("valid config");
+    let other = memory_config([("unstarted", address)]).expect("valid config");
     let handle: Handle = Arc::new(Mutex::new(Some(
         RaftNode::new(&other, "unstarted").expect("the node is created"),
     )));

@@ -92,7 +92,7 @@ fn config_can_be_created_from_all_supported_types() {
     {
         Ok(format!("{:?}", config.try_into()?))
     }
-    let value = file(json!({"heartbeat_ms": 31}));
+    let value = file(json!({"heartbeat_ms": 31, "data_dir": false}));
     let on_disk = TempFile::new(value.to_string());
     let path: &Path = &on_disk.0;
     let text = path.to_str().unwrap();
@@ -126,7 +126,7 @@ fn files_in_the_format_of_raft_lite_are_accepted() {
     }"#;
     let flat = Config::load(&TempFile::new(text).0).unwrap();
     assert_eq!(flat.names().collect::<Vec<_>>(), ["node0", "node1", "node2"]);
-    let full = Config::try_from(json!({"nodes": nodes(3)})).unwrap();
+    let full = load(json!({"nodes": nodes(3)}).to_string()).unwrap();
     assert_eq!(format!("{flat:?}"), format!("{full:?}"));
     let changed = flat.with(json!({"heartbeat_ms": 20})).unwrap();
     assert_eq!(changed.names().count(), 3);
@@ -408,7 +408,7 @@ fn invalid_settings_for_workers_are_rejected() {
 #[test]
 fn invalid_data_dirs_are_rejected() {
     let at = "data_dir";
-    let remedy = ["\"data\"", "remove the key", "in memory only"];
+    let remedy = ["\"data\"", "or false", "in memory only"];
     for bad in [json!(1), json!(null), json!(["data"]), json!({"path": "data"})] {
         assert_rejected(
             file(json!({at: bad})),
@@ -447,7 +447,7 @@ fn with_data_dir_names_must_be_valid_folder_names() {
         keys["data_dir"] = json!("data");
         keys
     };
-    let remedy = ["without / and \\", "such as \"node0\"", "remove data_dir"];
+    let remedy = ["without / and \\", "such as \"node0\"", r#""data_dir": false"#];
     for (bad, at, why) in [
         ("a/b", r#"nodes."a/b""#, "\"a/b\" contains a /"),
         ("/", r#"nodes."/""#, "contains a /"),
@@ -458,7 +458,7 @@ fn with_data_dir_names_must_be_valid_folder_names() {
         (".a", r#"nodes.".a""#, "starts with a dot"),
     ] {
         assert_rejected(kept(&["n", bad]), at, &[&[why], &remedy[..]].concat());
-        // The name is allowed for a node without a data_dir, but not after one is set.
+        // The program can still choose memory, so only a directory that it names is an error.
         let volatile = Config::try_from(named(&["n", bad])).unwrap();
         assert_error(volatile.with(json!({"data_dir": "data"})), at, &[why]);
         let good = Config::try_from(kept(&["n"])).unwrap();
@@ -478,7 +478,11 @@ fn with_data_dir_names_must_be_valid_folder_names() {
     ] {
         let words = [&json!(one).to_string(), &json!(other).to_string(), "upper and lower case"];
         assert_rejected(kept(&["m", one, other]), at, &words);
-        assert_rejected(kept(&["m", one, other]), at, &["differ in more than", "remove data_dir"]);
+        assert_rejected(
+            kept(&["m", one, other]),
+            at,
+            &["differ in more than", r#""data_dir": false"#],
+        );
         assert!(Config::try_from(named(&["m", one, other])).is_ok());
     }
 }
@@ -639,7 +643,10 @@ fn load(content: impl AsRef<[u8]>) -> Result<Config, Error> {
 /// Verifies that the result has the same settings as a config with these keys.
 #[track_caller]
 fn assert_same(result: Result<Config, Error>, keys: Value) {
-    assert_eq!(format!("{:?}", result.unwrap()), format!("{:?}", Config::try_from(keys).unwrap()));
+    // The default directory depends on the place of the file.
+    let show =
+        |config: Result<Config, Error>| format!("{:?}", config.unwrap().data_dir("data").unwrap());
+    assert_eq!(show(result), show(Config::try_from(keys)));
 }
 
 /// Returns the text in each encoding that a file may have.
@@ -839,7 +846,8 @@ fn names_with_outer_spaces_are_rejected_unless_a_node_has_data() {
 fn the_key_listen_sets_the_local_address_unless_the_program_sets_one() {
     let [public, of_key, of_program] = [(); 3].map(|()| common::address());
     let config = |listen: String| {
-        Config::try_from(json!({"a": {"ip": public.to_string(), "listen": listen}})).unwrap()
+        let nodes = json!({"a": {"ip": public.to_string(), "listen": listen}});
+        Config::try_from(json!({"nodes": nodes, "data_dir": false})).unwrap()
     };
     for (config, expected) in [
         (config(of_key.to_string()), of_key),
@@ -869,7 +877,7 @@ fn a_config_can_be_part_of_the_config_of_a_program() {
     let config = parse(r#"{"nodes": {"a": "a:1"}, "data_dir": "data"}"#).unwrap().raft;
     assert_eq!(config.node_dir("a"), Some(std::env::current_dir().unwrap().join("data/a")));
     assert_eq!(config.node_dir("b"), None);
-    assert_eq!(parse(r#"{"a": "a:1"}"#).unwrap().raft.node_dir("a"), None);
+    assert_eq!(parse(r#"{"a": "a:1"}"#).unwrap().raft.node_dir("a"), config.node_dir("a"));
     for (bad, why) in [
         (r#"{"nodes": {"a": "a:1", "a": "a:2"}}"#, "nodes.a: is listed twice"),
         (r#"{"nodes": {"a": "a:1"}, "data_dir": null}"#, "data_dir: null"),

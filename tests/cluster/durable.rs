@@ -9,7 +9,8 @@ use crate::common::captured_log::captured_log;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
 use crate::common::{
-    Cluster, ClusterBuilder, address, ask, request_error, state, until, until_some, while_repeating,
+    Cluster, ClusterBuilder, address, ask, memory_config, request_error, state, until, until_some,
+    while_repeating,
 };
 use kontiki::{Config, Error, Pending, RaftNode, Request, RequestError, Role};
 use serde_json::json;
@@ -246,7 +247,7 @@ fn folder_of_another_cluster_is_rejected() {
     let folders = [TempDir::new(), TempDir::new()];
     let config = |number: usize, others: &str| {
         let names = ["same".to_string(), format!("{others}1"), format!("{others}2")];
-        let config = Config::new(names.map(|name| (name, address()))).expect("valid config");
+        let config = memory_config(names.map(|name| (name, address()))).expect("valid config");
         let keys = json!({"data_dir": folders[number].path()});
         (config.with(keys).expect("valid keys"), others.to_string())
     };

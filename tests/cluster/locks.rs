@@ -8,7 +8,7 @@ use kontiki::shared::{Error, Operation, Shared, SharedClient};
 use kontiki::{Client, Config, Remote, Request};
 use serde_json::{Value, json};
 
-use crate::common::{Cluster, ClusterBuilder, TIMEOUT, ask, ms, until};
+use crate::common::{Cluster, ClusterBuilder, TIMEOUT, ask, memory_config, ms, until};
 
 fn start(builder: ClusterBuilder, keys: Value) -> Cluster {
     let machine = |config: Config| config.state_machine(|_| Shared::default());
@@ -29,7 +29,7 @@ fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
 /// Uses the addresses that the nodes bind, because the relay carries only datagrams of nodes.
 fn remote(cluster: &Cluster) -> SharedClient {
     let election_time = cluster.configs[0].max_election_time();
-    let config = Config::new(cluster.names.iter().zip(cluster.addresses.clone())).unwrap();
+    let config = memory_config(cluster.names.iter().zip(cluster.addresses.clone())).unwrap();
     let config = config.election_timeout(election_time / 2, election_time).unwrap();
     SharedClient::remote(&Remote::connect(config).unwrap()).within(TIMEOUT)
 }

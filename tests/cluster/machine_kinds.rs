@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, TIMEOUT, address, ask, request_error, state};
+use crate::common::{
+    Cluster, ClusterBuilder, TIMEOUT, address, ask, memory_config, request_error, state,
+};
 use crate::common::{ms, until, until_some};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -37,7 +39,7 @@ fn voters<M: StateMachine>(prefix: &str, mut keys: Value, new: fn() -> M) -> Clu
 
 fn start_worker(cluster: &Cluster, name: &str, change: impl Fn(Config) -> Config) -> RaftNode {
     let nodes = cluster.names.iter().zip(cluster.addresses.iter().copied());
-    let config = Config::new(nodes).and_then(|it| it.join_as(name, address()));
+    let config = memory_config(nodes).and_then(|it| it.join_as(name, address()));
     let worker = RaftNode::new(change(config.expect("a valid worker")), name).expect("a node");
     worker.start().expect("the node starts");
     worker

@@ -7,6 +7,7 @@ mod addresses;
 mod api;
 mod comparisons;
 mod config;
+mod defaults;
 mod detector;
 mod durable;
 mod export;

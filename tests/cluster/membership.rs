@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use crate::common;
 use crate::common::captured_log::captured_log;
 use crate::common::{
-    Cluster, ClusterBuilder, address, ask, ms, rejection_reason, request_error, until, until_some,
-    wait_reply,
+    Cluster, ClusterBuilder, address, ask, memory_config, ms, rejection_reason, request_error,
+    until, until_some, wait_reply,
 };
-use kontiki::{Config, Event, RaftNode, Request, RequestError, Role};
+use kontiki::{Event, RaftNode, Request, RequestError, Role};
 use serde_json::{Value, json};
 
 /// Adds long timeouts, so that a machine under load does not cause an election.
@@ -356,12 +356,12 @@ fn node_of_another_cluster_is_rejected() {
     let (name, at) = ("node1", address());
     let keys = json!({"data_dir": folder.path()});
     let alone =
-        Config::new([(name, at)]).expect("valid config").with(keys.clone()).expect("valid keys");
+        memory_config([(name, at)]).expect("valid config").with(keys.clone()).expect("valid keys");
     let foreign = RaftNode::new(&alone, name).expect("the node is created");
     foreign.start().expect("the node starts");
     ask(&foreign, json!("elsewhere"));
     drop(foreign);
-    let both = Config::new([("node0", cluster.addresses[0]), (name, at)]).expect("valid config");
+    let both = memory_config([("node0", cluster.addresses[0]), (name, at)]).expect("valid config");
     let both = both.with(keys).expect("valid keys");
     let foreign = RaftNode::new(&both, name).expect("the node is created");
     foreign.start().expect("the node starts");
@@ -504,7 +504,7 @@ fn removed_member_without_its_log_waits_until_it_is_added() {
 fn nodes_warn_about_settings_that_cannot_work_together() {
     captured_log(); // starts to collect log messages
     let names = ["quick", "slow"];
-    let config = Config::new(names.map(|name| (name, address()))).expect("valid nodes");
+    let config = memory_config(names.map(|name| (name, address()))).expect("valid nodes");
     let slow = json!({"heartbeat_ms": 200, "election_timeout_ms": [1000, 2000]});
     let keys = [json!({"snapshot_every": 7}), slow];
     let nodes = [0, 1].map(|node_index| {

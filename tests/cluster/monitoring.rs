@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use crossbeam_channel::Receiver;
 use kontiki::{
-    BoxError, Config, Entry, Fatal, Health, Metric, MetricValue, RaftNode, Replicated, Request,
+    BoxError, Entry, Fatal, Health, Metric, MetricValue, RaftNode, Replicated, Request,
     StateMachine, prometheus,
 };
 use serde_json::{Value, json};
 
 use crate::common::machine::Tally;
 use crate::common::single::{single_node_config, start_node};
-use crate::common::{ClusterBuilder, address, ask, ms, state, until, until_some};
+use crate::common::{ClusterBuilder, address, ask, memory_config, ms, state, until, until_some};
 
 fn metrics(node: &RaftNode, name: &str) -> Vec<Metric> {
     let metrics = node.check_committed_entry().metrics();
@@ -247,7 +247,7 @@ fn a_node_with_a_state_machine_is_ready_after_its_first_reply() {
 /// new config never became ready.
 #[test]
 fn a_follower_is_ready_between_the_heartbeats_of_a_slower_leader() -> Result<(), BoxError> {
-    let config = Config::new([("node0", address()), ("node1", address())])?
+    let config = memory_config([("node0", address()), ("node1", address())])?
         .election_timeout(ms(10_000), ms(20_000))?;
     let _leader = start_node(&config.clone().heartbeat(ms(3_000))?, "node0");
     let follower = start_node(&config, "node1");
@@ -269,7 +269,7 @@ fn the_only_voter_is_stuck_while_its_disk_is_full() -> Result<(), BoxError> {
     // The values below need 20 MB.
     let disk = SmallDisk::new(&folder.path().join("disk"), 16);
     let Ok(disk) = disk.inspect_err(|why| skipped(why)) else { return Ok(()) };
-    let config = Config::new([("node0", address())])?;
+    let config = memory_config([("node0", address())])?;
     let node = start_node(&config.with(json!({ "data_dir": disk.outside_path() }))?, "node0");
     let health = || node.check_committed_entry().health();
     until("a ready node", || health().is_ready());

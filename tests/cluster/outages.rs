@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::common::forge::{HEADER_LEN, SECRET, write_checksum};
 use crate::common::single::FnStateMachine;
 use crate::common::temp_dir::TempDir;
-use crate::common::{Cluster, ClusterBuilder, ask, ms, until};
+use crate::common::{Cluster, ClusterBuilder, ask, memory_config, ms, until};
 #[cfg(target_os = "linux")]
 use crate::common::{skipped::skipped, small_disk::SmallDisk};
 
@@ -376,7 +376,7 @@ impl Scene {
     fn config_with(&self, node_indexes: &[usize]) -> Config {
         let cluster = &self.cluster;
         let node = |&index: &usize| (cluster.names[index].clone(), cluster.address_of(index));
-        let config = Config::new(node_indexes.iter().map(node)).expect("valid nodes");
+        let config = memory_config(node_indexes.iter().map(node)).expect("valid nodes");
         config.listen_at("node2", cluster.addresses[2])
     }
 

@@ -10,7 +10,7 @@ use crate::common;
 use crate::common::captured_log::captured_log;
 use crate::common::forge::{Forger, FrameHeader, SECRET, hello};
 use crate::common::temp_dir::TempDir;
-use crate::common::{Cluster, ClusterBuilder, ask, ms, until};
+use crate::common::{Cluster, ClusterBuilder, ask, memory_config, ms, until};
 use crate::durable::{restart_with_old_folder, wait_replaced};
 use kontiki::{Config, Error, RaftNode};
 use serde_json::{Value, json};
@@ -116,7 +116,7 @@ fn node_with_another_secret_is_ignored() {
 fn nodes_with_and_without_a_secret_ignore_each_other() {
     let bare = |cluster: &Cluster| {
         let nodes = cluster.names.iter().cloned().zip(cluster.addresses.iter().copied());
-        Config::new(nodes).expect("valid nodes")
+        memory_config(nodes).expect("valid nodes")
     };
     let _cluster = cluster_with_a_different_node("bare", bare);
     until("warnings on both sides", || {
@@ -132,7 +132,7 @@ fn hello_is_answered_only_with_a_valid_authentication_tag() {
     other.set_nonblocking(true).expect("a non-blocking socket");
     let here = common::address();
     let nodes = [("a", here), ("b", other.local_addr().expect("an address"))];
-    let config = Config::new(nodes).expect("valid nodes").with(json!({ "secret": SECRET }));
+    let config = memory_config(nodes).expect("valid nodes").with(json!({ "secret": SECRET }));
     let node = RaftNode::new(config.expect("valid keys"), "a").expect("the node is created");
     node.start().expect("the node starts");
     let mut forger = Forger::new(true);
@@ -214,7 +214,7 @@ fn contains_secret(text: &str) -> bool {
 }
 
 fn one_node() -> Config {
-    Config::new([("a", common::address())]).expect("valid nodes")
+    memory_config([("a", common::address())]).expect("valid nodes")
 }
 
 #[test]
@@ -362,12 +362,12 @@ fn node_on_a_network_without_a_secret_logs_a_warning() {
     captured_log();
     let start = |name: &str, address, keys: Value| {
         let config =
-            Config::new([(name, address)]).expect("valid nodes").with(keys).expect("valid keys");
+            memory_config([(name, address)]).expect("valid nodes").with(keys).expect("valid keys");
         let node = RaftNode::new(config, name).expect("the node is created");
         node.start().expect("the node starts");
         ask(&node, json!(1));
     };
-    start("outside", address, json!({}));
+    start("outside", address, json!({ "secret": false }));
     start("secretly", address, json!({ "secret": SECRET }));
     start("within", common::address(), json!({}));
     assert_eq!(

@@ -10,9 +10,9 @@ use crate::common::captured_log::captured_log;
 use crate::common::machine::Tally;
 use crate::common::single::{FnStateMachine, Handle, single_node_config, start_node};
 use crate::common::{
-    ClusterBuilder, address, ask, ms, request_error, until, until_some, wait_reply,
+    ClusterBuilder, address, ask, memory_config, ms, request_error, until, until_some, wait_reply,
 };
-use kontiki::{BoxError, Client, Config, Entry, Pending, Request, RequestError, StateMachine};
+use kontiki::{BoxError, Client, Entry, Pending, Request, RequestError, StateMachine};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -311,7 +311,7 @@ fn callback_that_waits_for_its_own_node_is_logged_once() {
     captured_log();
     let (handle, ended) = (Handle::default(), Arc::<AtomicU64>::default());
     let (shared, count) = (Arc::clone(&handle), Arc::clone(&ended));
-    let config = Config::new([("self_waiting", address())]).expect("valid config");
+    let config = memory_config([("self_waiting", address())]).expect("valid config");
     let config = config.on_commit(move |_, _| {
         let node = shared.lock().expect("no panic");
         let query = node.as_ref().map(|node| node.client_request(Request::query(&())));

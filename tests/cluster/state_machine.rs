@@ -18,9 +18,9 @@ use crate::common::machine::Tally;
 use crate::common::program::has_passed_in_own_process;
 use crate::common::single::{FnStateMachine, single_node_config, start_node};
 use crate::common::{
-    ClusterBuilder, address, ask, ms, request_error, until, until_some, wait_reply,
+    ClusterBuilder, address, ask, memory_config, ms, request_error, until, until_some, wait_reply,
 };
-use kontiki::{Config, Entry, Error, Event, Pending, RaftNode, Request, RequestError, Role};
+use kontiki::{Entry, Error, Event, Pending, RaftNode, Request, RequestError, Role};
 use serde_json::{Value, json};
 
 // ---------------------------------------------------------------- events
@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 #[test]
 fn roles_and_leaders_are_reported_as_events() {
     let addresses: Vec<_> = (0..3).map(|n| (format!("node{n}"), address())).collect();
-    let config = Config::new(addresses).expect("valid config");
+    let config = memory_config(addresses).expect("valid config");
     let events = config.events();
     let second_subscriber = config.events();
     let nodes: Vec<RaftNode> = (0..3).map(|n| start_node(&config, &format!("node{n}"))).collect();
@@ -304,7 +304,7 @@ fn error_while_creating_the_state_machine_is_returned() {
     let address = address();
     let failure_mode = Arc::new(AtomicUsize::new(1));
     let shared = Arc::clone(&failure_mode);
-    let config = Config::new([("single", address)]).expect("valid config");
+    let config = memory_config([("single", address)]).expect("valid config");
     let config = config.state_machine(move |_| match shared.load(Ordering::SeqCst) {
         0 => Ok(Tally::default()),
         1 => Err("the database is locked"),
@@ -446,8 +446,10 @@ fn idle_nodes_use_few_resources() {
     // Waiting requests do not keep the node busy.
     let _command = alone.node(0).client_request(json!(1)).expect("accepted");
     let _query = alone.node(0).client_request(Request::query(&1)).expect("accepted");
-    let unstarted =
-        RaftNode::new(Config::new([("unstarted", address())]).expect("valid config"), "unstarted");
+    let unstarted = RaftNode::new(
+        memory_config([("unstarted", address())]).expect("valid config"),
+        "unstarted",
+    );
     // The cluster is not idle immediately after a commit, and a machine under load may cause an
     // election. Therefore, the lowest value of several seconds counts.
     let used =

@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::relay::Relay;
-use crate::common::{Cluster, ClusterBuilder, address, ask, state, until, until_some};
+use crate::common::{
+    Cluster, ClusterBuilder, address, ask, memory_config, state, until, until_some,
+};
 
 const SECRET: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 
@@ -208,7 +210,7 @@ fn an_operator_adds_a_voter_whose_file_names_only_a_follower() {
     let cluster = ClusterBuilder::voters(3).start();
     let (known, at) = (follower(&cluster), address());
     let nodes = [(&*cluster.names[known], cluster.address_of(known)), ("node3", at)];
-    let node = start(Config::new(nodes).expect("valid nodes"), "node3");
+    let node = start(memory_config(nodes).expect("valid nodes"), "node3");
     ask(cluster.node(known), Request::add_member("node3", at));
     wait_up(&cluster, &node);
     until("node3 to be a voter", || node.check_committed_entry().is_voter());
@@ -261,7 +263,7 @@ fn replayed_datagrams_do_not_add_a_worker_again() {
     let addresses = [address(), address(), address()];
     let relay = Relay::new(addresses.to_vec(), 1);
     let keys = json!({"accept_joins": true, "secret": SECRET, "remove_after_ms": 100});
-    let config = Config::new([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
+    let config = memory_config([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
     let config = config.expect("a valid config").listen_at("node0", addresses[0]);
     let voter = start(config.clone(), "node0");
     let join = |name: &str, n: usize| {
@@ -352,7 +354,7 @@ impl RelayedCluster {
         let addresses = [address(), address(), address()];
         let relay = Relay::new(addresses.to_vec(), 1);
         let keys = json!({"accept_joins": true, "remove_after_ms": remove_after_ms});
-        let config = Config::new([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
+        let config = memory_config([("node0", relay.address_of(0))]).and_then(|it| it.with(keys));
         let config = config.expect("a valid config").listen_at("node0", addresses[0]);
         RelayedCluster { voter: start(config.clone(), "node0"), relay, config, addresses }
     }
@@ -438,7 +440,7 @@ fn workers_that_return_at_other_addresses_do_not_displace_a_former_voter() {
     cluster.drop_node(2);
     cluster.wait_leader_among(0..2);
     ask(cluster.node(0), Request::remove_member("node2"));
-    let shared = Config::new([("node0", cluster.address_of(0))]).expect("a valid config");
+    let shared = memory_config([("node0", cluster.address_of(0))]).expect("a valid config");
     let names = Vec::from_iter((0..10).map(|n| format!("worker{n}")));
     // The cluster remembers 64 former members.
     for _ in 0..8 {
@@ -500,7 +502,7 @@ fn replacing_1000_workers_leaves_members_and_snapshots_bounded() {
     let keys = json!({"heartbeat_ms": 5, "remove_after_ms": 100, "snapshot_every": 50});
     let cluster = accepting(keys).durable().start();
     let nodes = cluster.names.iter().zip(cluster.addresses.iter().copied());
-    let shared = Config::new(nodes).and_then(|it| it.with(json!({ "heartbeat_ms": 5 })));
+    let shared = memory_config(nodes).and_then(|it| it.with(json!({ "heartbeat_ms": 5 })));
     let shared = shared.expect("a valid config");
     let replace = |workers: std::ops::Range<usize>| {
         for name in workers.map(|n| format!("worker{n}")) {

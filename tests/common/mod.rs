@@ -32,8 +32,8 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use kontiki::{
-    Config, Error, Metric, MetricValue, Pending, RaftNode, Reply, Request, RequestError, Role,
-    Status,
+    Config, Error, Metric, MetricValue, NodeAddress, Pending, RaftNode, Reply, Request,
+    RequestError, Role, Status,
 };
 use serde_json::{Value, json};
 
@@ -79,6 +79,14 @@ pub fn port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 12_000 + (std::process::id() % 200) as u16 * 100;
     first + NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Like `Config::new`, but the nodes keep their logs in memory. With the default, all tests would
+/// share the directory `data`.
+pub fn memory_config<N: Into<String>, A: Into<NodeAddress>>(
+    nodes: impl IntoIterator<Item = (N, A)>,
+) -> Result<Config, Error> {
+    Config::new(nodes)?.with(json!({"data_dir": false}))
 }
 
 /// Returns the resident memory of this process in MiB, or `None` if the system does not report it.
@@ -281,7 +289,11 @@ impl ClusterBuilder {
         };
         let nodes: BTreeMap<&String, Value> =
             (0..count).map(|node_index| (&names[node_index], node(node_index))).collect();
-        let config = Config::try_from(json!({ "nodes": nodes })).expect("valid nodes");
+        let mut keys = json!({"nodes": nodes, "data_dir": false});
+        if addresses.iter().any(|address| !address.ip().is_loopback()) {
+            keys["secret"] = json!(false);
+        }
+        let config = Config::try_from(keys).expect("valid nodes");
         let mut config = (self.configure)(config.with(self.keys.clone()).expect("valid keys"));
         for (name, address) in names.iter().zip(&addresses).filter(|_| relay.is_some()) {
             config = config.listen_at(name, *address);

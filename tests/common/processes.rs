@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, process, thread};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::program::program;
 use super::temp_dir::TempDir;
@@ -38,7 +38,8 @@ pub struct Cluster {
 
 impl Cluster {
     /// Describes a cluster of three nodes. The config file contains `keys` and `nodes`. If `keys`
-    /// is `Null`, it contains only the nodes, in the format of raft-lite.
+    /// is `Null`, it contains only the nodes, in the format of raft-lite. Otherwise the logs are in
+    /// memory, unless `keys` has a `data_dir`.
     pub fn new(keys: Value) -> Cluster {
         Cluster::with_names(&NAMES, keys)
     }
@@ -64,6 +65,7 @@ impl Cluster {
         let text = match keys {
             Value::Object(mut keys) => {
                 keys.insert("nodes".to_string(), nodes);
+                keys.entry("data_dir").or_insert(json!(false));
                 Value::Object(keys)
             }
             _ => nodes,
@@ -75,7 +77,17 @@ impl Cluster {
     /// Stores the logs on disk (`--data`).
     pub fn durable(mut self) -> Cluster {
         self.durable = true;
+        // The program of the latest release refuses `"data_dir": false`.
+        self.edit_config(|keys| keys.remove("data_dir"));
         self
+    }
+
+    /// Changes the keys in the config file.
+    pub fn edit_config<T>(&self, edit: impl FnOnce(&mut Map<String, Value>) -> T) {
+        let text = fs::read(&self.file).expect("the config");
+        let mut keys = serde_json::from_slice(&text).expect("JSON");
+        edit(&mut keys);
+        fs::write(&self.file, json!(keys).to_string()).expect("a writable config");
     }
 
     /// Returns the argument of `--data`.

@@ -7,11 +7,11 @@ use std::thread;
 use kontiki::{BoxError, Config, Entry, RaftNode, StateMachine};
 use serde_json::{Value, json};
 
-use super::{address, until};
+use super::{address, memory_config, until};
 
 /// Returns the config of a single node.
 pub fn single_node_config() -> Config {
-    Config::new([("single", address())]).expect("valid config")
+    memory_config([("single", address())]).expect("valid config")
 }
 
 /// Creates and starts a node.

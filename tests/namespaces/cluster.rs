@@ -84,7 +84,8 @@ impl Cluster {
             }
         };
         program(); // builds it now, so that this does not delay the election
-        let mut file = keys;
+        let mut file = json!({"data_dir": false, "secret": false});
+        file.as_object_mut().expect("an object").extend(keys.as_object().expect("keys").clone());
         for number in ALL {
             file["nodes"][format!("node{number}")] = node(number);
         }

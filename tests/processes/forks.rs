@@ -9,9 +9,9 @@ use std::thread;
 
 use crate::common::program::single_test;
 use crate::common::single::{single_node_config, start_node};
-use crate::common::{TIMEOUT, address, ask, ms};
+use crate::common::{TIMEOUT, address, ask, memory_config, ms};
 use kontiki::shared::SharedClient;
-use kontiki::{Config, RaftNode, RequestError, Role};
+use kontiki::{RaftNode, RequestError, Role};
 use serde_json::json;
 
 /// Environment variable that is set in the process that forks.
@@ -27,7 +27,7 @@ fn a_daemon() {
     }
     let leader = start_node(&single_node_config(), "single");
     ask(&leader, json!(1));
-    let config = Config::new(["a", "b"].map(|name| (name, address()))).expect("valid nodes");
+    let config = memory_config(["a", "b"].map(|name| (name, address()))).expect("valid nodes");
     let waiting = start_node(&config, "a");
     let mut pending = waiting.client_request(json!(1)).expect("accepted");
 

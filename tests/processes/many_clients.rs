@@ -15,7 +15,7 @@ use crate::common::program::single_test;
 use crate::common::proxy::{Path, Proxy};
 use crate::common::single::start_node;
 use crate::common::skipped::skipped;
-use crate::common::{address, ms, until};
+use crate::common::{address, memory_config, ms, until};
 
 /// Environment variable with the address of the node. If it is set, this process runs the node.
 const NODE: &str = "KONTIKI_MANY_CLIENTS_NODE";
@@ -30,7 +30,7 @@ type CountClient = Client<Count, Remote>;
 /// The long election timeout keeps the clients from reconnecting on a busy machine.
 fn config(node: SocketAddr) -> Config {
     let keys = json!({"election_timeout_ms": [2_000, 3_000], "request_timeout_ms": 60_000});
-    Config::new([("node0", node)]).and_then(|config| config.with(keys)).unwrap()
+    memory_config([("node0", node)]).and_then(|config| config.with(keys)).unwrap()
 }
 
 /// Not a test. If the environment variable is set, runs the node until the end of the input.

@@ -1,6 +1,6 @@
 //! Clusters of separate processes (`examples/node.rs`) that are killed, suspended and restarted.
 //! The tests write to their standard input and read their output. They also cover the options and
-//! error messages of `examples/node.rs`, and the example `durable`.
+//! error messages of `examples/node.rs`, and the examples `cluster` and `durable`.
 //!
 //! They run only on Linux, where each test process gets its own addresses.
 
@@ -13,6 +13,20 @@ use serde_json::{Value, json};
 use crate::common::processes::{Cluster, NAMES, Node, leader, run, wait_until};
 use crate::common::program::{example, program};
 use crate::common::skipped::skipped;
+use crate::common::temp_dir::TempDir;
+
+#[test]
+fn the_first_command_of_the_readme_prints_the_same_at_each_run_and_leaves_no_files() {
+    let folder = TempDir::new();
+    let [first, second] = [(); 2].map(|()| {
+        let output = Command::new(example("cluster")).current_dir(folder.path()).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    });
+    assert!(first.ends_with("node2: {\"val\":5}\n"), "{first}");
+    assert_eq!(first, second);
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+}
 
 #[test]
 fn each_node_accepts_requests_and_prints_the_same_entries() {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::common::program::single_test;
 use crate::common::proxy::{Path, Proxy};
-use crate::common::{Cluster, ClusterBuilder, TIMEOUT, address, ms};
+use crate::common::{Cluster, ClusterBuilder, TIMEOUT, address, memory_config, ms};
 
 /// Environment variable with the address of the node. If it is set, this process runs a script.
 const NODE: &str = "KONTIKI_SCRIPT_NODE";
@@ -46,7 +46,7 @@ fn a_script_that_exits() {
 #[test]
 fn a_member_without_a_logger() {
     let Ok(other) = env::var(NODE) else { return };
-    let config = Config::new([("node0", other.parse().unwrap()), ("node1", address())]).unwrap();
+    let config = memory_config([("node0", other.parse().unwrap()), ("node1", address())]).unwrap();
     let node = RaftNode::new(config.state_machine(|_| Shared::default()), "node1").unwrap();
     node.start().unwrap();
     (0..10).for_each(|job| drop(SharedClient::new(&node).queue::<u8>("jobs").push(&job)));

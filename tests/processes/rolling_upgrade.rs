@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use kontiki::Remote;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::common::processes::{Cluster, NAMES, Node, wait_until};
 use crate::common::program::{has_passed_in_namespace, program};
@@ -116,13 +116,6 @@ impl Upgrade {
         }
     }
 
-    fn edit_config(&self, edit: impl FnOnce(&mut Map<String, Value>) -> Option<Value>) {
-        let text = fs::read(&self.cluster.file).expect("the config");
-        let mut config = serde_json::from_slice(&text).expect("JSON");
-        edit(&mut config);
-        fs::write(&self.cluster.file, json!(config).to_string()).expect("a writable config");
-    }
-
     /// Waits until all nodes use at least these versions, and commits values with them. Returns the
     /// highest feature level that a node has reported.
     fn wait_for_versions(&mut self, feature_level: u32, program_version: u32) -> u32 {
@@ -155,7 +148,7 @@ impl Upgrade {
 
 fn upgrade_from_level(feature_level: u32) {
     let mut upgrade = Upgrade::new(feature_level, json!({}));
-    upgrade.edit_config(|config| config.remove("max_feature_level"));
+    upgrade.cluster.edit_config(|config| config.remove("max_feature_level"));
     upgrade.replace_all(&program());
     for level in RELEASE_LEVEL..=*HIGHEST_LEVEL {
         upgrade.wait_for_versions(level, 0);
@@ -179,7 +172,7 @@ fn a_cluster_that_max_feature_level_has_kept_at_level_2_can_be_upgraded() {
 fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
     let mut upgrade = Upgrade::new(RELEASE_LEVEL, json!({}));
     // The rise of the program version shows that the feature level has had the time to rise.
-    upgrade.edit_config(|config| config.insert("program_version".into(), json!(1)));
+    upgrade.cluster.edit_config(|config| config.insert("program_version".into(), json!(1)));
     upgrade.replace_all(&program());
     assert_eq!(upgrade.wait_for_versions(RELEASE_LEVEL, 1), RELEASE_LEVEL);
     upgrade.replace_all(&old_program());

@@ -11,6 +11,7 @@ mod commands_c8accdd7;
 mod exact_json;
 mod files;
 mod linearizability;
+mod logs_in_memory;
 mod procedures;
 mod serve;
 mod setup;

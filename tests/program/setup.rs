@@ -4,6 +4,7 @@ use std::fs;
 
 use kontiki::Config;
 
+use crate::common::address;
 use crate::common::temp_dir::TempDir;
 use crate::{assert_contains, run_in};
 
@@ -28,6 +29,26 @@ fn init_writes_a_valid_config_and_overwrites_nothing() {
     let spaced = r#"{"nodes": {"a ": "127.0.0.1:1"}}"#;
     fs::write(folder.path().join("cluster.json"), spaced).expect("a writable file");
     assert_contains(&run(&["check"], 1), "space");
+}
+
+#[test]
+fn check_shows_the_directories_and_requires_a_secret_for_a_network() {
+    let folder = TempDir::new();
+    let run = |config: &str, arguments: &str, code| {
+        fs::write(folder.path().join("cluster.json"), config).expect("a writable file");
+        run_in(folder.path(), arguments.split(' '), code)
+    };
+    let local = format!(r#"{{"nodes": {{"a": "{}"}}}}"#, address());
+    assert_contains(&run(&local, "check", 0), "/data/a");
+    run(&local, "status --timeout 0.1", 1);
+    for arguments in ["check", "serve", "restore backup a"] {
+        let exposed = r#"{"nodes": {"a": "192.0.2.1:5565"}}"#;
+        assert_contains(&run(exposed, arguments, 1), "kontiki keygen");
+    }
+    let declined = r#"{"nodes": {"a": "192.0.2.1:5565"}, "secret": false, "data_dir": false}"#;
+    assert_contains(&run(declined, "check", 0), "in memory");
+    assert_contains(&run(declined, "restore backup a", 1), "data_dir is false");
+    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 1);
 }
 
 #[test]

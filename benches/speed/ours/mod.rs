@@ -56,7 +56,7 @@ impl Cluster {
             members.insert(name.clone(), json!({"ip": "127.0.0.1", "port": port}));
         }
         drop(held);
-        let mut file = json!({"nodes": members, "request_timeout_ms": 60_000});
+        let mut file = json!({"nodes": members, "data_dir": false, "request_timeout_ms": 60_000});
         let temp_dir = durable.map(TempDir::below).transpose()?;
         if let Some(temp_dir) = &temp_dir {
             file["data_dir"] = json!(temp_dir.path());

@@ -172,8 +172,7 @@ impl Request {
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// node.client_request(Request::bytes([0x89, b'P', b'N', b'G']))?.wait()?;
     /// let entry = node.check_committed_entry().entry.unwrap();
@@ -205,8 +204,7 @@ impl Request {
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// # node.client_request("a")?.wait()?;
     /// use std::time::Duration;
@@ -447,8 +445,7 @@ impl Request {
     /// ```
     /// # use kontiki::{Config, RaftNode, Request, RequestError};
     /// # use serde_json::json;
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// let order = || Request::from(json!({"buy": 3})).id("order-17");
     /// let first = node.client_request(order())?.wait()?;
@@ -495,8 +492,7 @@ impl Request {
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// use std::time::Duration;
     ///
@@ -515,8 +511,7 @@ impl Request {
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// for value in 1..=5 {
     ///     let _ = node.client_request(value)?;

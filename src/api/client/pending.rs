@@ -37,8 +37,7 @@ const MAX_SPIN_TIME: Duration = Duration::from_micros(400);
 /// use serde_json::json;
 /// use std::time::Duration;
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+/// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
 /// # node.start()?;
 /// // Block until the answer arrives.
 /// let reply = node.client_request(json!(1))?.wait()?;

@@ -67,8 +67,7 @@ impl Reply {
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let node = RaftNode::new(Config::new([("node0", free)])?, "node0")?;
+    /// # let node = RaftNode::new(Config::local(["node0"])?, "node0")?;
     /// # node.start()?;
     /// node.client_request(("ann", 10))?.wait()?;
     /// let newest = node.client_request(Request::query(&()))?.wait()?;

@@ -9,11 +9,14 @@
 //! ```
 //!
 //! Every `Config` is valid, and its `data_dir` is an absolute path. Other modules do not check this
-//! again. Clones share their settings until one of them is changed. The event bus is never copied,
+//! again. `check_nodes` has the rules that only a complete config of a node must follow.
+//!
+//! Clones share their settings until one of them is changed. The event bus is never copied,
 //! so that a channel receives the events of all nodes whose configs have the same origin.
 
 mod addresses;
 mod deserialize;
+mod exposure;
 mod mistakes;
 mod nodes;
 mod numbers;
@@ -62,6 +65,10 @@ pub(crate) use self::settings::{
 /// also accepts a [list of addresses](Config::from_addresses). All keys are validated when the config
 /// is created. Cloning is cheap.
 ///
+/// By default, nodes store their logs in the directory [`data`](Config#paths). With other addresses than
+/// loopback, they need a [secret](crate::guide::security). [`RaftNode::new`](crate::RaftNode::new) checks
+/// this, so a program can add the secret with [`with`](Config::with).
+///
 /// ```
 /// use kontiki::Config;
 /// use serde_json::json;
@@ -69,7 +76,7 @@ pub(crate) use self::settings::{
 /// let config = Config::try_from(json!({
 ///     "nodes": {
 ///         "node0": {"ip": "127.0.0.1", "port": 5565},
-///         "node1": {"host": "localhost", "port": 5566},
+///         "node1": {"ip": "127.0.0.1", "port": 5566},
 ///         "node2": {"ip": "127.0.0.1", "port": 5567, "role": "learner"},
 ///     },
 ///     "heartbeat_ms": 50,
@@ -109,15 +116,16 @@ pub(crate) use self::settings::{
 ///
 /// A relative path in a file is relative to the directory of this file; symbolic links are not
 /// resolved. A relative path in a `serde_json::Value` ([`Config::try_from`], [`Config::with`]) is
-/// relative to the current directory at the time of this call. Creating a config does not create a
-/// directory, and `data_dir` does not have to exist.
+/// relative to the current directory at the time of this call. Both rules also apply to the default
+/// of `data_dir`, which is `data`. Creating a config does not create a directory, and `data_dir` does
+/// not have to exist.
 ///
 /// Variables and `~` are not expanded. A path that contains a variable, or starts or ends with a
 /// space, is an error unless it already contains data.
 ///
-/// With `data_dir`, the names of the nodes are also names of directories: they must not contain `/`
-/// or `\`, start with a dot, or differ only in upper and lower case. On Windows, they must not
-/// contain `:` either.
+/// Unless `data_dir` is `false`, the names of the nodes are also names of directories: they must not
+/// contain `/` or `\`, start with a dot, or differ only in upper and lower case. On Windows, they must
+/// not contain `:` either.
 #[derive(Clone)]
 pub struct Config {
     pub(super) inner: Arc<SharedConfig>,
@@ -169,6 +177,7 @@ impl Config {
     }
 
     /// Creates a config in which all nodes are voters and all settings have their default values.
+    /// So the nodes store their logs in `data`, in the current directory.
     ///
     /// # Errors
     ///
@@ -223,7 +232,8 @@ impl Config {
     }
 
     /// Creates a config for a cluster in this process, for tests and examples. All nodes are voters
-    /// at free ports of the loopback interface.
+    /// at free ports of the loopback interface. They keep their logs in memory, unless you set
+    /// [`data_dir`](Config::data_dir).
     ///
     /// Each port is reserved until its node is created.
     ///
@@ -254,15 +264,18 @@ impl Config {
             doing: "reserve a free port of the loopback interface".to_string(),
             source,
         })?;
-        let nodes = reserved.iter().map(|(name, address, _)| (name.clone(), *address));
-        let mut config = Config::new(nodes)?;
+        let nodes = reserved.iter().map(|(name, address, _)| (name.clone(), (*address).into()));
+        let mut keys = parse::node_keys(nodes)?;
+        keys.insert("data_dir".to_string(), false.into());
+        let mut config = Config::from_full_keys(keys, current_dir())?;
         let sockets = reserved.into_iter().map(|(name, _, socket)| (name, socket));
         Arc::make_mut(&mut config.inner).reserved_ports = Arc::new(Mutex::new(sockets.collect()));
         Ok(config)
     }
 
     /// Stores the logs of the nodes in this directory (the key `data_dir`). A relative path is
-    /// relative to the current directory.
+    /// relative to the current directory. To keep them in memory, pass `{"data_dir": false}` to
+    /// [`with`](Config::with).
     ///
     /// # Errors
     ///
@@ -418,9 +431,9 @@ impl Config {
         }
         keys.extend(new_keys.clone());
         let mut settings = validate::validate(&keys, Some(&self.inner.settings.nodes))?;
-        settings.data_dir = match replaces_data_dir {
-            true => resolve_path(settings.data_dir, current_dir())?,
-            false => self.inner.settings.data_dir.clone(),
+        settings.data_dir = match &self.inner.settings.data_dir {
+            Some(dir) if !replaces_data_dir => Some(dir.clone()),
+            _ => resolve_path(settings.data_dir, current_dir())?,
         };
         settings.secret = match replaces_secret {
             true => resolve_secret(settings.secret, current_dir())?,
@@ -451,7 +464,7 @@ impl Config {
     }
 
     /// Returns the absolute path of the directory of the node `name`, which does not have to exist.
-    /// Returns `None` without `data_dir`, or if the config has no such node.
+    /// Returns `None` if the node keeps its log in memory, or if the config has no such node.
     ///
     /// ```
     /// let config = kontiki::Config::local(["node0"])?.data_dir("data")?;
@@ -461,6 +474,10 @@ impl Config {
     #[doc(hidden)]
     pub fn node_dir(&self, name: &str) -> Option<PathBuf> {
         let node = self.inner.settings.node(name).ok()?;
+        // A worker can have a new name at each start, so its directories would fill the disk.
+        if self.is_worker(name) && !self.inner.keys.contains_key("data_dir") {
+            return None;
+        }
         Some(self.inner.settings.data_dir.as_ref()?.join(&node.name))
     }
 
@@ -507,8 +524,7 @@ impl Config {
     /// #   }
     /// }
     ///
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// let config = Config::new([("node0", free)])?.state_machine(|_name| Sum::default());
+    /// let config = Config::local(["node0"])?.state_machine(|_name| Sum::default());
     /// let node = RaftNode::new(config, "node0")?;
     /// node.start()?;
     /// node.client_request(json!(40))?.wait()?;
@@ -565,8 +581,9 @@ impl Config {
     /// ```
     /// # use kontiki::Config;
     /// // The other nodes use 10.0.0.1:5565, and the host forwards datagrams into the container.
-    /// let config = Config::new([("node0", ([10, 0, 0, 1], 5565))])?;
-    /// let config = config.listen_at("node0", ([0, 0, 0, 0], 5565).into());
+    /// let config = Config::new([("node0", ([10, 0, 0, 1], 5565))])?
+    ///     .with(serde_json::json!({"secret_file": "cluster.key"}))?
+    ///     .listen_at("node0", ([0, 0, 0, 0], 5565).into());
     /// # Ok::<(), kontiki::Error>(())
     /// ```
     pub fn listen_at(mut self, name: impl Into<String>, address: SocketAddr) -> Config {
@@ -578,6 +595,8 @@ impl Config {
     /// starts. The address is the one at which the members reach it. The members need
     /// `"accept_joins": true`, and one of them must be in this config. See the
     /// [guide](crate::guide::failure_detector#workers-that-join-by-themselves).
+    ///
+    /// A worker keeps its log in memory, unless the config names a `data_dir`.
     ///
     /// # Errors
     ///
@@ -627,6 +646,11 @@ impl Config {
         self.inner.settings.is_private(&self.inner.listen)
     }
 
+    /// Returns whether all nodes have loopback addresses, and listen only there.
+    pub(crate) fn uses_only_loopback(&self) -> bool {
+        exposure::check_loopback(&self.inner.settings.nodes, &self.inner.listen).is_ok()
+    }
+
     pub(crate) fn is_worker(&self, name: &str) -> bool {
         self.inner.workers.contains(name)
     }
@@ -669,16 +693,36 @@ impl Config {
         })
     }
 
-    /// Returns an error if the name of a node is a mistake and is not in use. Otherwise logs a
-    /// warning of the node `name` for each mistake in a path or a name.
+    /// Returns an error if no node may run with this config, because a name is unsuitable or a
+    /// secret is missing.
     ///
-    /// Names cannot be checked earlier, because a program may set `data_dir` after the nodes.
-    pub(crate) fn check_mistakes(&self, name: &str) -> Result<(), Error> {
-        mistakes::check_node_names(&self.inner.settings)?;
+    /// This cannot be checked earlier: a program may set `data_dir` and the secret after the nodes,
+    /// and a remote client needs neither.
+    #[doc(hidden)]
+    pub fn check_nodes(&self) -> Result<(), Error> {
+        let SharedConfig { keys, settings, listen, .. } = &*self.inner;
+        self.check_has_names()?;
+        let on_disk = settings.nodes.iter().filter(|node| self.node_dir(&node.name).is_some());
+        nodes::check_directories(on_disk)?;
+        mistakes::check_node_names(settings)?;
+        match settings.secret.is_some() || keys.get("secret") == Some(&Value::Bool(false)) {
+            true => Ok(()),
+            false => exposure::check_loopback(&settings.nodes, listen),
+        }
+    }
+
+    /// Checks the config for the node `name`, and logs a warning for each mistake in a path or a
+    /// name that is in use. In the result, `data_dir` is `None` if this node keeps its log in memory.
+    pub(crate) fn for_node(mut self, name: &str) -> Result<Config, Error> {
+        self.check_nodes()?;
+        self.check_names(name)?;
         for warning in mistakes::warnings(&self.inner.keys, &self.inner.settings) {
             program_log::write(Level::Warn, name, format_args!("{warning}"), Fields::default());
         }
-        Ok(())
+        if self.node_dir(name).is_none() {
+            Arc::make_mut(&mut self.inner).settings.data_dir = None;
+        }
+        Ok(self)
     }
 
     /// Returns the validated settings.
@@ -960,7 +1004,7 @@ mod tests {
                 cluster_name: None,
                 program_version: None,
                 max_feature_level: None,
-                data_dir: None,
+                data_dir: Some(std::env::current_dir().unwrap().join("data")),
                 secret: None,
                 heartbeat_us: 30_000,
                 election_timeout_us: (150_000, 300_000),
@@ -1084,7 +1128,7 @@ mod tests {
         assert_eq!(with(json!({"heartbeat_ms": 31})), Some(here.join("etc/x")));
         assert_eq!(with(json!({"data_dir": "x"})), Some(here.join("x")));
         assert_eq!(with(json!({"data_dir": text})), Some(absolute));
-        let volatile = self::config();
+        let volatile = self::config().with(json!({"data_dir": false})).unwrap();
         assert_eq!(dir(volatile.with(json!({"data_dir": "x"}))), Some(here.join("x")));
     }
 

@@ -349,10 +349,12 @@ pub(super) fn check_listen_address(
     }
 }
 
-/// With `data_dir`, the name of each node is also the name of its directory. It must therefore name
+/// On disk, the name of each node is also the name of its directory. It must therefore name
 /// a direct subdirectory, and not differ from other names only in upper and lower case. Control
 /// characters have already been refused.
-pub(super) fn check_directories(nodes: &[NodeSettings]) -> Result<(), Error> {
+pub(super) fn check_directories<'a>(
+    nodes: impl IntoIterator<Item = &'a NodeSettings>,
+) -> Result<(), Error> {
     // Some names differ in lower case, but are equal in upper case, such as "ß" and "ss".
     let fold_case = |name: &str| name.to_uppercase().to_lowercase();
     let mut owners: BTreeMap<String, &str> = BTreeMap::new();
@@ -364,7 +366,7 @@ pub(super) fn check_directories(nodes: &[NodeSettings]) -> Result<(), Error> {
                 key_path(),
                 format!("{name} {problem}, so it is not a valid directory name for data_dir"),
                 "use a name without / and \\ that does not start with a dot, such as \"node0\", or \
-                 remove data_dir",
+                 set \"data_dir\": false to keep logs in memory only",
             ));
         }
         if let Some(owner) = owners.insert(fold_case(name), name) {
@@ -376,7 +378,8 @@ pub(super) fn check_directories(nodes: &[NodeSettings]) -> Result<(), Error> {
                     show(&name.as_str().into()),
                     show(&owner.into())
                 ),
-                "use names that differ in more than upper and lower case, or remove data_dir",
+                "use names that differ in more than upper and lower case, or set \"data_dir\": false \
+                 to keep logs in memory only",
             ));
         }
     }

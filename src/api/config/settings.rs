@@ -24,8 +24,8 @@ pub(crate) struct ValidatedConfig {
     pub(crate) program_version: Option<u32>,
     /// The cluster uses no higher feature level while this node leads.
     pub(crate) max_feature_level: Option<u32>,
-    /// Absolute path of the directory that contains a subdirectory for each node. If present, all
-    /// names are valid directory names. `None`: nodes keep their logs in memory.
+    /// Absolute path of the directory that contains a subdirectory for each node. `None`: nodes
+    /// keep their logs in memory.
     pub(crate) data_dir: Option<PathBuf>,
     /// The secret that encrypts datagrams. `None`: they are not encrypted.
     pub(crate) secret: Option<SecretSource>,

@@ -53,6 +53,7 @@ const KEYS: [&str; 27] = [
     "remove_after_ms",
 ];
 
+const DEFAULT_DATA_DIR: &str = "data";
 const HEARTBEAT_MS: RangeInclusive<u64> = 1..=60_000;
 const MAX_ELECTION_TIMEOUT_MS: u64 = 600_000;
 const FAILURE_TIMEOUT_MS: RangeInclusive<u64> = 20..=600_000;
@@ -91,7 +92,8 @@ pub(super) fn validate(
     let cluster_name = cluster_name(keys)?;
     let data_dir = data_dir(keys)?;
     let secret = secret(keys)?;
-    if data_dir.is_some() && keys.contains_key("nodes") {
+    // With the default directory, the program may still choose memory. See `Config::check_nodes`.
+    if keys.get("data_dir").is_some_and(Value::is_string) && keys.contains_key("nodes") {
         check_directories(&nodes)?;
     }
     let heartbeat_ms = integer(keys, "heartbeat_ms", 30, HEARTBEAT_MS)?;
@@ -255,15 +257,19 @@ fn cluster_name(keys: &RawConfig) -> Result<Option<String>, Error> {
 }
 
 fn data_dir(keys: &RawConfig) -> Result<Option<PathBuf>, Error> {
-    let remedy = "write the path of a directory, such as \"data\", or remove the key to keep logs \
-                  in memory only";
-    path_in(keys, "data_dir", remedy)
+    let remedy = "write the path of a directory, such as \"data\", or false to keep logs in \
+                  memory only";
+    match keys.get("data_dir") {
+        // A config with only addresses cannot run a node.
+        None => Ok(keys.contains_key("nodes").then(|| DEFAULT_DATA_DIR.into())),
+        Some(Value::Bool(false)) => Ok(None),
+        Some(_) => path_in(keys, "data_dir", remedy),
+    }
 }
 
 /// Returns the source of the secret. Errors never contain the secret itself.
 fn secret(keys: &RawConfig) -> Result<Option<SecretSource>, Error> {
-    let remedy = "write the path of a file that contains the secret, such as \"cluster.key\", or \
-                  remove the key if you trust the network";
+    let remedy = "write the path of a file that contains the secret, such as \"cluster.key\"";
     let file = path_in(keys, "secret_file", remedy)?;
     // Secrets in place of the path would appear in log messages.
     let is_secret = |line: &str| Keyring::parse([line.trim()]).is_ok();
@@ -279,6 +285,7 @@ fn secret(keys: &RawConfig) -> Result<Option<SecretSource>, Error> {
         return error(problem, "remove one of the two keys");
     }
     let texts: Option<Vec<&str>> = match value {
+        Value::Bool(false) => return Ok(None),
         Value::String(text) => Some(vec![text]),
         Value::Array(texts) => texts.iter().map(Value::as_str).collect(),
         _ => None,

@@ -28,7 +28,9 @@ pub fn export(from: &Path, to: &Path, is_without_state: bool) -> Outcome {
 
 pub fn restore(config: &Config, backup: &Path, name: &str, is_without_state: bool) -> Outcome {
     config.address(name).ok_or_else(|| format!("{name} is not in the config"))?;
-    let to = config.node_dir(name).ok_or("the config has no data_dir".to_string())?;
+    config.check_nodes()?;
+    let in_memory = "data_dir is false, but a restored node needs a directory; remove the key";
+    let to = config.node_dir(name).ok_or(in_memory.to_string())?;
     // This removes only an empty directory.
     if fs::remove_dir(&to).is_err() && to.exists() {
         let remedy = "stop the node, and move the directory to another place first";

@@ -108,11 +108,7 @@ fn quote_path(path: &Path) -> String {
 
 pub fn check(path: &Path) -> Outcome {
     let config = Config::load(path)?;
-    // A node accepts such a name only if it already has data.
-    let has_data = config.names().filter_map(|name| config.node_dir(name)).any(|dir| dir.exists());
-    if let Some(name) = config.names().find(|name| name.trim() != *name && !has_data) {
-        return Err(format!("the name {name:?} starts or ends with a space; remove it").into());
-    }
+    config.check_nodes()?;
     // This reads the secret, and sends nothing.
     Remote::connect(&config)?;
     let row = |name: &str| {

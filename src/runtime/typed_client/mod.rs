@@ -63,8 +63,7 @@ use self::reader::{TypedReader, Waiter};
 ///     }
 /// }
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// # let config = Config::new([("node0", free)])?.state_machine(|_| Prices::default());
+/// # let config = Config::local(["node0"])?.state_machine(|_| Prices::default());
 /// # let node = RaftNode::new(config, "node0")?;
 /// # node.start()?;
 /// let prices = Client::<Prices>::new(&node);
@@ -160,8 +159,7 @@ impl<M: StateMachine> Client<M> {
     /// #         Ok(self.0)
     /// #     }
     /// # }
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let config = Config::new([("node0", free)])?.state_machine(|_| Counter::default());
+    /// # let config = Config::local(["node0"])?.state_machine(|_| Counter::default());
     /// # let node = RaftNode::new(config, "node0")?;
     /// # node.start()?;
     /// # let counter = Client::<Counter>::new(&node);
@@ -208,8 +206,7 @@ impl<M: StateMachine> Client<M> {
     /// #         Ok(())
     /// #     }
     /// # }
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-    /// # let config = Config::new([("node0", free)])?.state_machine(|_| Jobs::default());
+    /// # let config = Config::local(["node0"])?.state_machine(|_| Jobs::default());
     /// # let node = RaftNode::new(config, "node0")?;
     /// # node.start()?;
     /// # let jobs = Client::<Jobs>::new(&node);

@@ -42,6 +42,10 @@ pub fn config(input: &[u8]) {
     assert_same(config.clone().with(json!({})), "after an empty change");
     let in_memory_config = in_memory(&config);
     check_data_dir(&in_memory_config);
+    // Only a node checks the names for the default directory.
+    if config.keys().contains_key("data_dir") || config.check_nodes().is_ok() {
+        check_directories(config.settings());
+    }
     for name in config.names() {
         config.check_names(name).expect("the config contains this node");
         assert!(config.address(name).is_some(), "{name:?}");
@@ -53,14 +57,15 @@ pub fn config(input: &[u8]) {
     }
 }
 
-/// Loads the config from a value instead of a file, and returns it without `data_dir`. Asserts that
+/// Loads the config from a value instead of a file, and returns it for logs in memory. Asserts that
 /// nothing else changes, and that a relative `data_dir` refers to the directory of the config file
 /// or, without a file, to the working directory.
 fn in_memory(config: &Config) -> Config {
     let mut keys = config.keys().clone();
     let from_value =
         Config::try_from(Value::Object(keys.clone())).expect("the keys are also valid as a value");
-    let data_dir = keys.remove("data_dir");
+    let data_dir = keys.insert("data_dir".to_string(), json!(false)).unwrap_or(json!("data"));
+    let data_dir = Some(data_dir).filter(|value| *value != json!(false));
     let config = config.settings();
     assert_eq!(data_dir.is_some(), config.data_dir.is_some());
     if let Some(data_dir) = &data_dir {
@@ -78,7 +83,7 @@ fn in_memory(config: &Config) -> Config {
         );
     }
     let in_memory_config =
-        Config::try_from(Value::Object(keys)).expect("the config is valid without data_dir");
+        Config::try_from(Value::Object(keys)).expect("the config is valid for logs in memory");
     let expected = ValidatedConfig { data_dir: None, ..config.clone() };
     assert_eq!(*in_memory_config.settings(), expected);
     assert_eq!(ValidatedConfig { data_dir: None, ..from_value.settings().clone() }, expected);
@@ -91,6 +96,7 @@ fn check_data_dir(in_memory_config: &Config) {
     match in_memory_config.clone().with(json!({"data_dir": "data", "snapshot_every": 1})) {
         Ok(kept) => {
             check_rules(kept.settings());
+            check_directories(kept.settings());
             assert_eq!(kept.settings().snapshot_every, 1);
         }
         Err(Error::Config { key, .. }) => {
@@ -190,9 +196,14 @@ fn check_rules(settings: &ValidatedConfig) {
     if let Some(SecretSource::File(path)) = secret {
         assert!(path.is_absolute(), "{settings:?}");
     }
-    if let Some(data_dir) = data_dir {
-        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        assert!(data_dir.is_absolute() && are_directory_names(&names), "{settings:?}");
+    assert!(data_dir.as_deref().is_none_or(Path::is_absolute), "{settings:?}");
+}
+
+/// Asserts that each node has its own directory, directly in `data_dir`.
+fn check_directories(settings: &ValidatedConfig) {
+    if let Some(data_dir) = &settings.data_dir {
+        let names: Vec<&str> = settings.nodes.iter().map(|node| node.name.as_str()).collect();
+        assert!(are_directory_names(&names), "{settings:?}");
         for name in names {
             assert_eq!(data_dir.join(name).parent(), Some(data_dir.as_path()), "{name:?}");
         }

@@ -209,10 +209,10 @@ fn file(rng: &mut Rng) -> String {
         fields.push(format!("\"bootstrap\":{}", one_of(rng, &words)));
     }
     if rng.next().is_multiple_of(3) {
-        let paths = ["\"data\"", "\"/d/./e\"", "\"../ä\"", "\"\"", "\"a\\u0000\"", "[]"];
+        let paths = ["false", "\"data\"", "\"/d/./e\"", "\"../ä\"", "\"\"", "\"a\\u0000\"", "[]"];
         fields.push(format!(
             "\"data_dir\":{}",
-            paths[below(rng, if with_invalid_values { 6 } else { 3 })]
+            paths[below(rng, if with_invalid_values { 7 } else { 4 })]
         ));
     }
     if with_invalid_values && rng.next().is_multiple_of(4) {
