@@ -54,7 +54,7 @@ class PeerCounter(SyncObj):
 
 def kontiki_node(own: str, addresses: list[str]) -> Node:
     nodes = {f"node{number}": address for number, address in enumerate(addresses)}
-    node = RaftNode({"nodes": nodes}, f"node{addresses.index(own)}", Counter)
+    node = RaftNode({"nodes": nodes, "data_dir": False}, f"node{addresses.index(own)}", Counter)
     node.start()
     counter = Client(node)
 

@@ -63,6 +63,9 @@ class Events:
 class Config:
     """A config from a file or a dict. Its methods return changed copies.
 
+    Nodes store their logs in `data`, next to the file or in the current directory. With other
+    addresses than loopback, they need `secret_file`.
+
     For a `Remote`, a list of addresses such as `["10.0.0.1:5565"]` is enough.
     """
 
@@ -83,11 +86,11 @@ class Config:
 
     @staticmethod
     def local(names: Iterable[str]) -> "Config":
-        """Returns a config with free ports on this host, for nodes in one program."""
+        """Returns a config with free ports and logs in memory, for nodes in one program."""
         return Config(_native.Config.local(list(names)))
 
     def replace(self, **keys: object) -> "Config":
-        """Sets keys, such as `data_dir="data"` or `tick_ms=100`."""
+        """Sets keys, such as `tick_ms=100`, or `data_dir=False` for logs in memory."""
         return Config(self._config.with_keys(_encode(keys)))
 
     def join_as(self, name: str, address: str) -> "Config":

@@ -11,6 +11,7 @@ from typing import Any
 from . import node
 from ._runtime import logger
 from .client import Client
+from .config import Config
 from .errors import CloseError, RequestError
 from .pending import Pending
 from .replicated import Replicated, command, query
@@ -38,7 +39,10 @@ class _Log(Replicated):
 
 
 class RaftNode:
-    """A node with the methods of raft-lite. `role` and `verbose` have no effect."""
+    """A node with the methods of raft-lite. `role` and `verbose` have no effect.
+
+    Like raft-lite, it keeps its log in memory, unless the config has `nodes` and `data_dir`.
+    """
 
     def __init__(
         self,
@@ -49,10 +53,15 @@ class RaftNode:
     ) -> None:
         keys = config if isinstance(config, Mapping) else json.loads(Path(config).read_bytes())
         if "nodes" not in keys:
-            config = {"nodes": {key: it for key, it in keys.items() if key != "leader"}}
+            # This format has no place for a secret.
+            nodes = {key: it for key, it in keys.items() if key != "leader"}
+            config = {"nodes": nodes, "secret": False}
+        settings = Config(config)
+        if "nodes" not in keys or "data_dir" not in keys:
+            settings = settings.replace(data_dir=False)
         self.name = name
         self._log = _Log()
-        self._node = node.RaftNode(config, name, self._new_log)
+        self._node = node.RaftNode(settings, name, self._new_log)
         self._client = Client(self._node, _Log)
         self._reader = Client(self._node, _Log, timeout=_READ_SECONDS)
         self._lock = threading.RLock()  # a signal handler may call `stop`

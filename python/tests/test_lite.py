@@ -85,6 +85,22 @@ def test_ids_may_repeat_and_a_paused_leader_is_replaced(cluster_file):
         node.stop()
 
 
+def test_a_file_of_raft_lite_needs_no_secret_and_no_directory(cluster_file):
+    nodes = json.loads(cluster_file.read_text())
+    nodes["node2"]["ip"] = "192.0.2.1"
+    cluster_file.write_text(json.dumps(nodes))
+    RaftNode(cluster_file, "node0")
+    assert list(cluster_file.parent.iterdir()) == [cluster_file]
+
+
+def test_only_a_data_dir_lets_a_file_with_settings_use_the_disk(cluster_file):
+    nodes = json.loads(cluster_file.read_text())
+    for name, keys in [("node0", {}), ("node1", {"data_dir": "data"})]:
+        cluster_file.write_text(json.dumps({"nodes": nodes, **keys}))
+        RaftNode(cluster_file, name)
+    assert [it.name for it in (cluster_file.parent / "data").iterdir()] == ["node1"]
+
+
 def test_processes_share_one_file(cluster_file, spawn):
     program = """
         import sys, time

@@ -34,8 +34,32 @@ def test_nodes_from_a_file_agree_on_the_newest_value(start, cluster_file):
     assert Remote(cluster_file).statuses()["node2"].node == "node2"
 
 
+def test_a_node_keeps_its_data_unless_it_chooses_memory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = Config({"nodes": {"a": f"127.0.0.1:{free_ports(1)[0]}"}})
+    for in_memory in [config.replace(data_dir=False), Config.local(["a"])]:
+        with RaftNode(in_memory, "a") as node:
+            node.client_request("lost").wait()
+    assert list(tmp_path.iterdir()) == []
+    with RaftNode(config, "a") as node:
+        node.client_request("kept").wait()
+    with RaftNode(config, "a") as node:
+        assert node.client_request(Request.query()).wait().value == "kept"
+    assert (tmp_path / "data/a").is_dir()
+
+
+def test_a_network_needs_a_secret_unless_the_config_declines_it():
+    nodes = {"a": f"127.0.0.1:{free_ports(1)[0]}", "b": "192.0.2.1:5565"}
+    config = Config({"nodes": nodes, "data_dir": False})
+    with pytest.raises(ConfigError, match="kontiki keygen"):
+        RaftNode(config, "a")
+    RaftNode(config.replace(secret=False), "a")
+
+
 def test_a_node_from_a_dict_runs_only_inside_with():
-    with RaftNode({"nodes": {"a": f"127.0.0.1:{free_ports(1)[0]}"}}, "a") as node:
+    with RaftNode(
+        {"nodes": {"a": f"127.0.0.1:{free_ports(1)[0]}"}, "data_dir": False}, "a"
+    ) as node:
         index = node.client_request(Request.command(1).id("first")).wait().index
         assert node.client_request(Request.lookup("first")).wait().index == index
         with pytest.raises(NotFound):

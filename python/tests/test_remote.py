@@ -44,7 +44,8 @@ def address():
 
 
 def node_at(address, **keys):
-    return RaftNode(Config({"nodes": {"a": address}, "tick_ms": 50, **keys}), "a", Shared)
+    config = {"nodes": {"a": address}, "data_dir": False, "tick_ms": 50, **keys}
+    return RaftNode(config, "a", Shared)
 
 
 @pytest.fixture
