@@ -553,9 +553,8 @@ impl Config {
     /// ```
     /// # use kontiki::{Config, RaftNode};
     /// # use serde_json::json;
-    /// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
     /// let (sender, seen) = std::sync::mpsc::channel();
-    /// let config = Config::new([("node0", free)])?
+    /// let config = Config::local(["node0"])?
     ///     .on_commit(move |node, entry| drop(sender.send((node.to_string(), entry.clone()))));
     /// let node = RaftNode::new(config, "node0")?;
     /// node.start()?;
