@@ -1,7 +1,6 @@
 """Calls the commands and queries of a replicated class."""
 
 import json
-import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
@@ -39,8 +38,6 @@ class _Client:
             raise TypeError("pass the replicated class, as in Client(cluster, Stock)")
         self._class = cls
         self._options = (timeout, local, request_id)
-        # The first command, if there is a request id.
-        self._first: list[object] = []
 
     def __getattr__(self, name: str) -> Callable[..., Pending[Any]]:
         kind = None if name == "_class" else kind_of(self._class, name)
@@ -51,18 +48,10 @@ class _Client:
         kind = "local" if kind == "query" and local else kind
         send = _native.Method(self._cluster, name, kind, request_id, timeout).send
 
-        first, has_id = self._first, request_id is not None and kind == "command"
-
         def call(*args: object, **kwargs: object) -> Pending[Any]:
             if kwargs and not _FOREIGN_OPTIONS.isdisjoint(kwargs):
                 _check_options(cls, name, _FOREIGN_OPTIONS.intersection(kwargs))
-            pending = Pending(send(args, kwargs), convert)
-            if has_id:
-                first[:] = first or [name, args, kwargs]
-                if first != [name, args, kwargs]:
-                    problem = "is for one command, so this one may only get the reply to the first"
-                    warnings.warn(f"the id {request_id!r} {problem}", RuntimeWarning, stacklevel=2)
-            return pending
+            return Pending(send(args, kwargs), convert)
 
         vars(self)[name] = call
         return call
@@ -73,7 +62,7 @@ class Client(_Client):
 
     Commands take effect in their order. `state` is needed unless the node was given a class. With
     `local`, queries read this node without asking the leader. With `request_id`, the client is
-    for one command, which is applied once, even if it is sent again.
+    for one command, which is applied once, even if it is sent again. Any other raises `Refused`.
     """
 
     if TYPE_CHECKING:

@@ -34,7 +34,10 @@ class Busy(RequestError):
 
 
 class Refused(RequestError):
-    """The request is invalid, too large, or not allowed now. It has no effect."""
+    """The request is invalid, too large, not allowed now, or has the id of another command.
+
+    It has no effect.
+    """
 
 
 class NotFound(RequestError):

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -407,14 +406,13 @@ def test_a_block_returns_a_job_whose_transaction_has_failed(cluster, waits):
         pending.wait()
 
 
-def test_a_request_id_warns_of_a_second_command(node):
+def test_a_request_id_refuses_a_second_command(node):
     stock = Client(node, request_id="order")
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert [stock.add("nails").wait(), stock.add("nails").wait()] == [1, 1]
-        stock.everything().wait()
-    with pytest.warns(RuntimeWarning, match="'order' is for one command"):
-        stock.add("screws").wait()
+    assert [stock.add("nails").wait(), stock.add("nails").wait()] == [1, 1]
+    for other in [stock.add("screws"), Client(node, request_id="order").take("nails")]:
+        with pytest.raises(Refused, match="its request id belongs to another command"):
+            other.wait()
+    assert stock.everything().wait() == {"nails": 1}
 
 
 def test_a_node_without_the_structures_names_the_remedy(config):

@@ -218,7 +218,8 @@ pub enum RequestError {
         reason: String,
     },
     /// The cluster refused the request. It was not committed. The same request is refused again,
-    /// unless the reason is removed.
+    /// unless the reason is removed. For example, another command has its
+    /// [request id](crate::Request::id).
     #[non_exhaustive]
     Refused {
         /// Why the request was refused.

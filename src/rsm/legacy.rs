@@ -17,6 +17,18 @@ pub(super) fn validates_commands(feature_level: u32) -> bool {
     feature_level >= 3
 }
 
+/// Returns whether an unknown field makes a command undecodable, and whether a reply that would arrive
+/// as another variant is an error. Otherwise serde drops the field, and the reply changes.
+pub(super) fn decodes_exactly(feature_level: u32) -> bool {
+    feature_level >= 4
+}
+
+/// Returns whether a request id is stored with the fingerprint of its command. Otherwise any later
+/// command with this id gets the reply to the first one.
+pub(super) fn has_fingerprints(feature_level: u32) -> bool {
+    feature_level >= 4
+}
+
 /// Returns whether the other nodes hash their states in the same way as this build. Otherwise this
 /// node reports no digest, because it would differ for an equal state.
 pub(super) fn has_current_digests(feature_level: u32) -> bool {

@@ -60,7 +60,8 @@
 //! # Modules
 //!
 //! - `sessions`, `request_ids` and `clients` detect duplicates, and `value_cache` keeps the values
-//!   of their replies. `limits` contains their limits. `record_queue` stores the ids.
+//!   of their replies. `limits` contains their limits. `record_queue` stores the ids, and
+//!   `fingerprint` distinguishes a retry from another command with its id.
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
@@ -71,6 +72,7 @@
 mod clients;
 mod comparison;
 mod corrupt_snapshot;
+mod fingerprint;
 mod legacy;
 mod limits;
 mod machine_digest;
@@ -105,6 +107,7 @@ use crate::api::status::Liveness;
 use crate::threads::callback_guard::{Callback, CallbackMonitor};
 use crate::threads::program_log::{self, Fields};
 use crate::types::command_number::CommandNumber;
+use crate::types::encoding::content::without_mark;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::limit::Limit;
@@ -113,6 +116,7 @@ use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 use crate::types::operation::{Command, DigestReport, Operation};
 
 use self::clients::{Clients, NumberCheck};
+use self::fingerprint::Fingerprint;
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
 use self::tick_requests::TickRequests;
@@ -137,6 +141,8 @@ pub(crate) enum SessionOutcome {
         seq: u64,
         reply: RawReply,
     },
+    /// The command is never applied, because the other command in the entry `first` has its id.
+    IdInUse { session: Index, seq: u64, first: Index },
     /// The entry was not applied, because its predecessor is missing, its sequence number is too far
     /// above the floor, or its id may have been forgotten. A later entry with the same number may
     /// still be applied.
@@ -195,7 +201,7 @@ enum CommandKey<'a> {
 /// The result of checking the request id of a command.
 enum IdCheck<'a> {
     New(CommandKey<'a>),
-    /// A command with this id was applied.
+    /// A command with this id was applied. If it was another one, the value is `ID_IN_USE`.
     Replied(CachedReply),
     /// The id may have been forgotten. The node can repeat the command with a newer index.
     Late,
@@ -311,7 +317,12 @@ impl AgreedState {
 
     /// Decides by its request id whether the command in the current entry is applied.
     #[inline(always)]
-    fn check_id<'a>(&mut self, command: &Command<'a>, feature_level: u32) -> IdCheck<'a> {
+    fn check_id<'a>(
+        &mut self,
+        payload: &[u8],
+        command: &Command<'a>,
+        feature_level: u32,
+    ) -> IdCheck<'a> {
         let Some(id) = command.id else { return IdCheck::New(CommandKey::None) };
         if legacy::has_client_table(feature_level)
             && let Some(number) = CommandNumber::parse(id)
@@ -319,8 +330,14 @@ impl AgreedState {
             return self.check_number(id, number, command.since);
         }
         let id = self.ids.hash(id);
-        match self.ids.find(id) {
-            Some(cached) => IdCheck::Replied(cached),
+        let value = || without_mark(&payload[command.value_range.clone()]);
+        let differs =
+            |first: Fingerprint| !first.matches(&Fingerprint::of(value(), self.program_version));
+        match self.ids.find_record(id) {
+            Some(first) if first.fingerprint().is_some_and(differs) => {
+                IdCheck::Replied(CachedReply { value: ValueRef::ID_IN_USE, ..first.reply })
+            }
+            Some(first) => IdCheck::Replied(first.reply),
             None if command.since.is_some_and(|since| self.ids.is_late(since)) => IdCheck::Late,
             None => IdCheck::New(CommandKey::Id(id)),
         }
@@ -368,7 +385,10 @@ impl AgreedState {
         match key {
             CommandKey::None => {}
             CommandKey::Id(id) => {
-                self.ids.remember(id, cached, may_use_spare_room, &mut self.values)
+                let entry = self.newest.as_ref().expect("a command was applied");
+                let fingerprint = legacy::has_fingerprints(entry.feature_level())
+                    .then(|| Fingerprint::of(entry.bytes(), self.program_version));
+                self.ids.remember(id, cached, fingerprint, may_use_spare_room, &mut self.values)
             }
             CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),
         }
@@ -377,6 +397,16 @@ impl AgreedState {
 
     fn reply(&self, cached: CachedReply) -> RawReply {
         reply(cached.index.get(), cached.term, self.values.output(cached.value))
+    }
+
+    /// Returns the outcome of the command that has this reply in its session.
+    fn outcome(&self, session: Index, seq: u64, cached: CachedReply) -> SessionOutcome {
+        match cached.value {
+            ValueRef::ID_IN_USE => {
+                SessionOutcome::IdInUse { session, seq, first: Index(cached.index.get()) }
+            }
+            _ => SessionOutcome::Replied { session, seq, reply: self.reply(cached) },
+        }
     }
 }
 
@@ -769,14 +799,13 @@ impl ReplicatedState {
                 return;
             }
         }
-        let replied = |reply| SessionOutcome::Replied { session, seq, reply };
-        let key = match self.state.check_id(command, self.feature_level) {
+        let key = match self.state.check_id(payload, command, self.feature_level) {
             IdCheck::New(key) => key,
             IdCheck::Replied(cached) => {
                 self.state.values.hold(cached.value);
                 self.state.sessions.store_reply(slot, seq, cached);
                 if is_own {
-                    outcomes.push(replied(self.state.reply(cached)));
+                    outcomes.push(self.state.outcome(session, seq, cached));
                 }
                 return;
             }
@@ -799,7 +828,8 @@ impl ReplicatedState {
         let cached = self.state.cache_reply(key, may_use_spare_room, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
-            outcomes.push(replied(reply(cached.index.get(), cached.term, output)));
+            let reply = reply(cached.index.get(), cached.term, output);
+            outcomes.push(SessionOutcome::Replied { session, seq, reply });
         }
     }
 
@@ -1036,8 +1066,7 @@ impl ReplicatedState {
         };
         self.report_opened(session, outcomes);
         for (seq, cached) in self.state.sessions.replies(session) {
-            let reply = self.state.reply(cached);
-            outcomes.push(SessionOutcome::Replied { session, seq, reply });
+            outcomes.push(self.state.outcome(session, seq, cached));
         }
     }
 }

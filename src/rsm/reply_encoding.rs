@@ -16,13 +16,31 @@ pub(super) fn take_reply(
     reader: &mut Reader<'_>,
 ) -> Result<Option<CachedReply>, CorruptSnapshot> {
     let Some(reply) = read_reply(reader)? else { return Ok(None) };
+    claim_reply(state, reply).map(Some)
+}
+
+/// Like `take_reply`, for the slot of a session. It can also contain the refusal of a command.
+pub(super) fn take_slot(
+    state: &mut AgreedState,
+    reader: &mut Reader<'_>,
+) -> Result<Option<CachedReply>, CorruptSnapshot> {
+    let Some(reply) = read_reply(reader)? else { return Ok(None) };
+    let is_refusal = reply.value == ValueRef::ID_IN_USE && state.ids.has_fingerprints;
+    let value = if is_refusal { ValueRef::NULL } else { reply.value };
+    claim_reply(state, CachedReply { value, ..reply }).map(|_| Some(reply))
+}
+
+fn claim_reply(
+    state: &mut AgreedState,
+    reply: CachedReply,
+) -> Result<CachedReply, CorruptSnapshot> {
     let CachedReply { index, term, value } = reply;
     let newest = state.newest.as_ref().map_or((0, 0), |entry| (entry.index, entry.term));
     ensure(index.get() <= newest.0 && term.0 <= newest.1, || {
         format!("a reply to entry {index} of term {term}, but the newest command is {newest:?}")
     })?;
     ensure(state.values.claim(value), || format!("{value:?} does not exist"))?;
-    Ok(Some(reply))
+    Ok(reply)
 }
 
 /// Like `take_reply`, but does not use the state.

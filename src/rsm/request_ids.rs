@@ -1,9 +1,9 @@
 //! Remembers the request ids of recent commands and the replies to these commands.
 //!
-//! The newest `max_ids` ids are remembered. A later command with the same id receives the reply to
-//! the first one, and does not make the id newer. Commands without an id do not count, so they never
-//! displace an id that a client may still repeat. Neither do the ids that remote clients generate
-//! (`clients`).
+//! The newest `max_ids` ids are remembered. A retry receives the reply to the first command, and
+//! another command with the same id is refused (`fingerprint`). Neither makes the id newer. Commands
+//! without an id do not count, so they never displace an id that a client may still repeat. Neither do
+//! the ids that remote clients generate (`clients`).
 //!
 //! A command needs time to reach the log, and its id may be forgotten meanwhile. So the table has
 //! spare room for half as many ids again. A command is refused if the ids that were added since it
@@ -20,13 +20,17 @@ use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
+use super::fingerprint::{Fingerprint, MAX_FINGERPRINT_BYTES};
 use super::record_queue::{Position, RecordQueue};
 use super::reply_encoding::{put_reply, read_reply, take_reply};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply};
 
-/// Maximum length of an id with its length and its reply, in bytes.
-const MAX_RECORD_BYTES: usize = MAX_ID_BYTES + 4 * MAX_VARINT_BYTES;
+/// Maximum length of an id with its length, its reply and its fingerprint, in bytes.
+const MAX_RECORD_BYTES: usize = 1 + MAX_ID_BYTES + 4 * MAX_VARINT_BYTES + MAX_FINGERPRINT_BYTES;
+
+/// The first byte of a record with a fingerprint. No id has this length.
+const FINGERPRINT_MARK: u8 = 0;
 
 /// The remembered request ids.
 pub(super) struct RequestIds {
@@ -35,6 +39,8 @@ pub(super) struct RequestIds {
     pub(super) records: RecordQueue,
     /// The number of the first id in `records`. All ids are numbered consecutively in log order.
     pub(super) first: u64,
+    /// Whether an id was ever stored with a fingerprint.
+    pub(super) has_fingerprints: bool,
     /// Two generations of hashes with the positions of their ids, the newer one first. Single ids
     /// are never removed, which would take a cache miss each. The older generation is cleared when
     /// the newer one has all remembered ids. Never iterated, because the order differs between nodes.
@@ -58,6 +64,7 @@ impl RequestIds {
             max_ids,
             records: RecordQueue::default(),
             first: 0,
+            has_fingerprints: false,
             tables: Default::default(),
             hasher: RandomState::new(),
         }
@@ -71,18 +78,21 @@ impl RequestIds {
     }
 
     /// Returns the reply to the command with this id.
-    pub fn find(&self, HashedId { id, hash }: HashedId<'_>) -> Option<CachedReply> {
-        let reply_at = |&(other_hash, position): &(u32, Position)| {
+    pub fn find(&self, id: HashedId<'_>) -> Option<CachedReply> {
+        self.find_record(id).map(|record| record.reply)
+    }
+
+    pub fn find_record(&self, HashedId { id, hash }: HashedId<'_>) -> Option<Record<'_>> {
+        let record_at = |&(other_hash, position): &(u32, Position)| {
             let record = self.records.get(position).filter(|_| other_hash == hash)?;
-            let (other_id, reply) = read_record(record);
-            (other_id == id.as_bytes()).then_some(reply)
+            Some(read_record(record)).filter(|record| record.id == id.as_bytes())
         };
-        self.tables.iter().find_map(|table| table.iter_hash(widen(hash)).find_map(reply_at))
+        self.tables.iter().find_map(|table| table.iter_hash(widen(hash)).find_map(record_at))
     }
 
     /// Returns the reply to the `n`th of the remembered ids.
     fn nth_reply(&self, n: usize) -> Option<CachedReply> {
-        self.records.nth(n).map(|record| read_record(record).1)
+        self.records.nth(n).map(|record| read_record(record).reply)
     }
 
     fn spare_ids(&self) -> usize {
@@ -106,6 +116,7 @@ impl RequestIds {
         &mut self,
         id: HashedId<'_>,
         reply: CachedReply,
+        fingerprint: Option<Fingerprint>,
         may_use_spare_room: bool,
         values: &mut ValueCache,
     ) {
@@ -120,18 +131,26 @@ impl RequestIds {
             self.records.pop();
             self.first += 1;
         }
-        self.add(id, reply);
+        self.add(id, reply, fingerprint);
     }
 
     /// Adds an id that is not known yet.
-    fn add(&mut self, HashedId { id, hash }: HashedId<'_>, reply: CachedReply) {
+    fn add(
+        &mut self,
+        HashedId { id, hash }: HashedId<'_>,
+        reply: CachedReply,
+        fingerprint: Option<Fingerprint>,
+    ) {
         if self.tables[0].len() == self.max_ids + self.spare_ids() {
             self.tables.swap(0, 1);
             self.tables[0].clear();
         }
+        self.has_fingerprints |= fingerprint.is_some();
         let position = self.records.push(MAX_RECORD_BYTES, |out| {
+            out.extend(fingerprint.is_some().then_some(FINGERPRINT_MARK));
             put_bytes(id.as_bytes(), out);
             put_reply(reply, out);
+            fingerprint.iter().for_each(|fingerprint| fingerprint.encode(out));
         });
         self.tables[0].insert_unique(widen(hash), (hash, position), |(hash, _)| widen(*hash));
     }
@@ -143,7 +162,7 @@ impl RequestIds {
         self.records.to_pieces()
     }
 
-    /// Decodes the ids. The values of `state` must have been decoded before.
+    /// Decodes the ids. The values of `state` and `has_fingerprints` must have been decoded before.
     pub fn decode(
         reader: &mut Reader<'_>,
         state: &mut AgreedState,
@@ -152,7 +171,7 @@ impl RequestIds {
     ) -> Result<RequestIds, CorruptSnapshot> {
         let now = state.client_entries;
         let mut ids = RequestIds::new(max_ids);
-        ids.first = reader.varint()?;
+        (ids.first, ids.has_fingerprints) = (reader.varint()?, state.ids.has_fingerprints);
         let count = reader.count(max_ids + if may_use_spare_room { ids.spare_ids() } else { 0 })?;
         // A client entry carries at most one id.
         ensure(ids.first <= now.saturating_sub(count as u64), || {
@@ -160,26 +179,47 @@ impl RequestIds {
         })?;
         let mut previous = 0;
         for _ in 0..count {
-            let id = reader.text()?;
+            // The mark looks like an empty id.
+            let first = reader.text()?;
+            let is_marked = first.is_empty() && ids.has_fingerprints;
+            let id = if is_marked { reader.text()? } else { first };
             let reply = take_reply(state, reader)?.ok_or(DecodeError::Malformed)?;
+            let fingerprint = is_marked.then(|| Fingerprint::decode(reader)).transpose()?;
             let index = reply.index.get();
             let is_valid = (1..=MAX_ID_BYTES).contains(&id.len()) && previous < index;
             ensure(is_valid, || format!("id {id:?} at entry {index} after entry {previous}"))?;
             let hashed = ids.hash(id);
             ensure(ids.find(hashed).is_none(), || format!("duplicate id {id:?}"))?;
-            ids.add(hashed, reply);
+            ids.add(hashed, reply, fingerprint);
             previous = index;
         }
         Ok(ids)
     }
 }
 
-/// Decodes the id and the reply at the start of these bytes.
+/// A remembered id.
+pub(super) struct Record<'a> {
+    pub id: &'a [u8],
+    pub reply: CachedReply,
+    /// Starts with the encoded fingerprint.
+    rest: Option<&'a [u8]>,
+}
+
+impl Record<'_> {
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        let decode = |bytes| Fingerprint::decode(&mut Reader::over(bytes));
+        self.rest.map(|bytes| decode(bytes).expect("an encoded fingerprint"))
+    }
+}
+
+/// Decodes the record at the start of these bytes.
 #[inline(always)]
-pub(super) fn read_record(record: &[u8]) -> (&[u8], CachedReply) {
-    let mut reader = Reader::over(record);
+pub(super) fn read_record(bytes: &[u8]) -> Record<'_> {
+    let marked = bytes.strip_prefix(&[FINGERPRINT_MARK]);
+    let mut reader = Reader::over(marked.unwrap_or(bytes));
     let id = reader.length().and_then(|length| reader.take(length)).expect("an encoded id");
-    (id, read_reply(&mut reader).ok().flatten().expect("an encoded reply"))
+    let reply = read_reply(&mut reader).ok().flatten().expect("an encoded reply");
+    Record { id, reply, rest: marked.map(|_| reader.rest()) }
 }
 
 /// The tables use the lowest and the highest bits of a hash.
@@ -202,7 +242,13 @@ mod tests {
         let mut ids = RequestIds::new(64);
         let id = |index| "x".repeat(index as usize);
         for newest in 1..=200 {
-            ids.remember(ids.hash(&id(newest)), reply(newest), false, &mut ValueCache::new(0));
+            ids.remember(
+                ids.hash(&id(newest)),
+                reply(newest),
+                None,
+                false,
+                &mut ValueCache::new(0),
+            );
             for index in 1..=200 {
                 let expected = (index..index + 64).contains(&newest).then(|| reply(index));
                 assert_eq!(ids.find(ids.hash(&id(index))), expected, "{index} after {newest}");
@@ -218,6 +264,7 @@ mod tests {
             ids.remember(
                 ids.hash(&newest.to_string()),
                 reply(newest),
+                None,
                 true,
                 &mut ValueCache::new(0),
             );
@@ -236,7 +283,7 @@ mod tests {
         let mut ids = RequestIds::new(2);
         let hashed = ["a", "b", "c", "d"].map(|id| HashedId { id, hash: 7 });
         for (index, id) in (1..).zip(hashed) {
-            ids.remember(id, reply(index), false, &mut ValueCache::new(0));
+            ids.remember(id, reply(index), None, false, &mut ValueCache::new(0));
         }
         assert_eq!(hashed.map(|id| ids.find(id)), [None, None, Some(reply(3)), Some(reply(4))]);
     }

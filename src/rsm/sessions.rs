@@ -23,7 +23,7 @@ use crate::types::operation::Command;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::legacy;
-use super::reply_encoding::{put_reply, take_reply};
+use super::reply_encoding::{put_reply, take_slot};
 use super::value_cache::ValueCache;
 use super::{AgreedState, CachedReply, ReplyLimits};
 
@@ -378,7 +378,7 @@ impl Session {
         })?;
         let mut replies = VecDeque::new();
         for _ in 0..reply_slots {
-            replies.push_back(take_reply(state, reader)?);
+            replies.push_back(take_slot(state, reader)?);
         }
         // The last slot of a ring buffer is always occupied.
         ensure(replies.back().is_none_or(Option::is_some), || {

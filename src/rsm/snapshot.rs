@@ -7,8 +7,9 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version  9 if the table of clients was used. Otherwise, 8 if the state has diverged or
-//!              the ids use their spare room. Otherwise, 7
+//!   1 version  10 if an id has had a fingerprint. Otherwise, 9 if the table of clients was used.
+//!              Otherwise, 8 if the state has diverged or the ids use their spare room.
+//!              Otherwise, 7
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n number of the last one that was skipped (0: none)
 //!   from version 8 on: n index of the comparison in which the state has diverged (0: none)
@@ -20,17 +21,19 @@
 //!   sessions   n count, then each session ordered by id:
 //!              n id, 8 node_id, 8 boot_id, n last client entry that used it, n floor,
 //!              n slots, then for each slot from the floor on: 0 if it is free, or a reply
-//!   clients    only in version 9: n first entry that used the table, n last entry of all
+//!   clients    in version 10: 1 whether they follow. In version 9, they always follow:
+//!              n first entry that used the table, n last entry of all
 //!              forgotten clients (0: none), n count, then each client ordered by id:
 //!              8 id, n last sequence number, n its entry, n count of replies,
 //!              then for each one in order: n sequence number, reply
 //!   ids        n number of the first, n count, then each id in log order:
-//!              n length, id, reply
+//!              n length, id, reply. In version 10 also: 0, n length, id, reply, `fingerprint`
 //!   1 machine  1 if the node has a state machine. Its state is stored separately
 //!
 //!   reply      n index (never 0), n term, n value
 //!   value      0  Null
 //!              1  not kept
+//!              2^64 - 1  only in a session of version 10: refused, this entry has the id
 //!              otherwise its number plus 1. Values below the first were dropped
 //!                 to stay within the size limit
 //! ```
@@ -62,8 +65,10 @@ use super::sessions::Sessions;
 use super::value_cache::ValueCache;
 use super::{AgreedState, ReplyLimits};
 
-const VERSION: u8 = 9;
-/// The version of a state that has not used the table of clients.
+const VERSION: u8 = 10;
+/// The version of a state whose ids have had no fingerprints.
+const VERSION_WITHOUT_FINGERPRINTS: u8 = 9;
+/// The version of a state that also has not used the table of clients.
 const VERSION_WITHOUT_CLIENTS: u8 = 8;
 /// The version of a state that also has not diverged, and whose ids use no spare room.
 const PLAIN_VERSION: u8 = 7;
@@ -93,8 +98,10 @@ fn size_bytes(state: &AgreedState) -> usize {
 
 /// Returns the oldest version that can contain this state. The previous release refuses a higher one.
 fn version_of(state: &AgreedState) -> u8 {
-    if state.clients.is_used() {
+    if state.ids.has_fingerprints {
         VERSION
+    } else if state.clients.is_used() {
+        VERSION_WITHOUT_FINGERPRINTS
     } else if state.faults.diverged_at.is_some() || state.ids.uses_spare_room() {
         VERSION_WITHOUT_CLIENTS
     } else {
@@ -130,6 +137,7 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
     put_newest(newest.as_ref(), out);
     values.encode(out);
     sessions.encode(out);
+    out.extend((version == VERSION).then_some(u8::from(clients.is_used())));
     clients.encode(out);
     let mut pieces = ids.encode(out);
     pieces.insert(0, head.into());
@@ -147,6 +155,7 @@ pub(super) fn take_state(
     }
     let is_plain = version == PLAIN_VERSION;
     let mut state = AgreedState::new(limits);
+    state.ids.has_fingerprints = version == VERSION;
     state.applied = Index(reader.varint()?);
     state.term = Term(reader.varint()?);
     state.program_version = take_program_version(reader)?;
@@ -171,7 +180,7 @@ pub(super) fn take_state(
     // All replies refer to values, so the values come first.
     state.values = ValueCache::decode(reader, client_entries, limits.max_kept_bytes)?;
     state.sessions = Sessions::decode(reader, &mut state, limits)?;
-    if version == VERSION {
+    if version == VERSION_WITHOUT_FINGERPRINTS || version == VERSION && reader.flag()? {
         state.clients = Clients::decode(reader, &mut state, limits)?;
     }
     state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, !is_plain)?;

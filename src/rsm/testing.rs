@@ -59,6 +59,10 @@ impl ReplicatedState {
         self.restore(state, Some(&mut machine_state), outcomes)
     }
 
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
     /// Returns the number of slots for replies in all sessions.
     pub fn reply_slots(&self) -> usize {
         self.state.sessions.reply_slots()
@@ -87,8 +91,9 @@ impl ReplicatedState {
 impl RequestIds {
     pub fn digest(&self) -> String {
         let records = (0..).map_while(|n| self.records.nth(n)).map(read_record);
-        let ids = Vec::from_iter(records.map(|(id, reply)| (str::from_utf8(id), reply)));
-        format!("{} {ids:?}", self.first)
+        let ids =
+            Vec::from_iter(records.map(|it| (str::from_utf8(it.id), it.reply, it.fingerprint())));
+        format!("{} {} {ids:?}", self.first, self.has_fingerprints)
     }
 }
 

@@ -37,6 +37,9 @@ impl ValueRef {
     pub const NULL: ValueRef = ValueRef(0);
     /// The reply had a value that was not kept.
     pub const NOT_KEPT: ValueRef = ValueRef(u64::MAX);
+    /// The command was refused, because the command in the entry of this reply has its id. Only
+    /// sessions contain it.
+    pub const ID_IN_USE: ValueRef = ValueRef(u64::MAX - 1);
 
     /// Encodes the reference for a snapshot.
     pub fn encode(self, out: &mut Vec<u8>) {

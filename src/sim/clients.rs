@@ -28,6 +28,10 @@ use super::trace::shortened;
 pub(crate) const ACKNOWLEDGED_KEPT: Property =
     Property { name: "Acknowledged Is Committed", source: "Raft Figure 3, Leader Completeness" };
 
+/// A command with a known id gets the first reply if it is a retry, and is refused otherwise.
+const ONE_COMMAND_PER_ID: Property =
+    Property { name: "One Command Per Id", source: "design goal: no reply to another command" };
+
 /// Each request ends exactly once.
 pub(crate) const ENDS_ONCE: Property = Property {
     name: "Each Request Ends Once",
@@ -129,11 +133,14 @@ pub(crate) struct SimClients {
     history: Vec<(String, Call<CellOperation, CellAnswer>)>,
     /// Last known value of each cell. Swaps expect this value.
     known_values: BTreeMap<String, Option<u64>>,
+    /// The command that is known to be applied for each id.
+    applied_ids: BTreeMap<String, String>,
     /// Number of requests so far, which is also the ticket of the last one.
     request_count: u64,
     /// The last value that was written. Each value is written only once.
     last_value: u64,
-    not_found: u64,
+    /// Number of lookups that found nothing, and of commands whose id was in use.
+    negative_answers: u64,
     /// Number of requests with an unknown outcome.
     pub(super) unknown: u64,
     /// Number of requests that ended with an error and certainly had no effect.
@@ -155,9 +162,10 @@ impl SimClients {
             commands: BTreeMap::new(),
             history: Vec::new(),
             known_values: BTreeMap::new(),
+            applied_ids: BTreeMap::new(),
             request_count: 0,
             last_value: 0,
-            not_found: 0,
+            negative_answers: 0,
             unknown: 0,
             refused: 0,
         }
@@ -168,9 +176,9 @@ impl SimClients {
         self.request_count
     }
 
-    /// Returns the number of answered requests, including lookups that found nothing.
+    /// Returns the number of answered requests, including negative answers.
     pub(super) fn answer_count(&self) -> u64 {
-        self.completed.len() as u64 + self.not_found
+        self.completed.len() as u64 + self.negative_answers
     }
 
     /// Returns the pending requests.
@@ -316,6 +324,11 @@ impl SimClients {
                 let get = json!(["get", cell]);
                 self.query(&get, Some((cell, CellOperation::Read)))
             }
+            // A retry of an applied command acts like a lookup.
+            75..81 if self.applied_ids.contains_key(&id) => {
+                let put: Value = serde_json::from_str(&self.applied_ids[&id]).expect("a command");
+                self.command(&put, Some(id.clone()), Some((id, CellOperation::Lookup)))
+            }
             75..87 => {
                 let put = json!(["put", id, value]);
                 self.command(&put, Some(id.clone()), Some((id, CellOperation::Once { value })))
@@ -427,6 +440,11 @@ impl SimClients {
         match answer {
             Ok(reply) => {
                 check_acknowledged(&request, reply, committed)?;
+                if let (OperationKind::Command, Some(id)) = (request.kind, &request.id)
+                    && check_id(&request, reply.index, false, committed)?
+                {
+                    self.applied_ids.insert(id.clone(), request.json.clone());
+                }
                 self.call_order.on_reply(ticket, reply.index);
                 self.completed.push(CompletedRequest {
                     kind: request.kind,
@@ -446,8 +464,19 @@ impl SimClients {
                 }
             }
             Err(RequestError::NotFound { .. }) => {
-                self.not_found += 1;
+                self.negative_answers += 1;
                 self.record_answer(&request, CellAnswer::Missing, now);
+            }
+            Err(RequestError::Refused { reason }) if reason.contains("request id") => {
+                let mut numbers = reason.split([' ', '.']).filter_map(|word| word.parse().ok());
+                let index = numbers.next().unwrap_or_default();
+                check_id(&request, index, true, committed)?;
+                self.negative_answers += 1;
+                self.commands.entry(request.json.clone()).and_modify(|count| *count -= 1);
+                if let Some((cell, _)) = &request.cell {
+                    let answer = Some((now, CellAnswer::Found { index }));
+                    self.record_call(cell, CellOperation::Lookup, &request, answer);
+                }
             }
             Err(RequestError::Unknown) => self.record_unknown(&request),
             Err(_) => {
@@ -616,6 +645,36 @@ fn open_request(
         is_after_commands: false,
         sent_at: 0,
     }
+}
+
+/// Checks the answer to a command whose id the entry `index` has. Returns whether that entry contains
+/// the same command.
+fn check_id(
+    request: &OpenRequest,
+    index: u64,
+    is_refused: bool,
+    committed: &[(LogEntry, Term)],
+) -> Result<bool, PropertyViolation> {
+    let log = committed.get(..index as usize).unwrap_or_default();
+    let is_same = log.last().and_then(|(entry, _)| {
+        let Payload::Client(bytes) = &entry.payload else { return None };
+        let Operation::Command(first) = Operation::decode(bytes)? else { return None };
+        (first.id == request.id.as_deref())
+            .then(|| bytes[first.value_range] == *request.json.as_bytes())
+    });
+    // An id from a lower feature level has no fingerprint.
+    let has_fingerprint = || {
+        log.iter().any(|(entry, _)| {
+            matches!(&entry.payload, Payload::Internal(InternalEntry::Members(members))
+                if members.versions.features >= 4)
+        })
+    };
+    let holds = is_same.is_some_and(|is_same| is_refused == (!is_same && has_fingerprint()));
+    ensure(&ONE_COMMAND_PER_ID, holds, || {
+        let answer = if is_refused { "refused" } else { "answered" };
+        format!("{} was {answer} because of entry {index}: {:?}", request.describe(), log.last())
+    })?;
+    Ok(is_same == Some(true))
 }
 
 /// Checks that the log contains the request at the index in the reply. Queries are not in the log.

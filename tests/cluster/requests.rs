@@ -173,8 +173,10 @@ fn request_id_is_committed_once() {
     let first = ask(cluster.node(0), request(1));
     assert_eq!(first.value, json!(1));
     for node_index in [0, 1, 2] {
+        assert_eq!(ask(cluster.node(node_index), request(1)), first);
         // A different value with the same id is not committed either.
-        assert_eq!(ask(cluster.node(node_index), request(node_index as u64)), first);
+        let error = request_error(cluster.node(node_index), request(2));
+        assert!(matches!(error, RequestError::Refused { .. }), "{error}");
         assert_eq!(ask(cluster.node(node_index), Request::lookup("order-17")), first);
         let error = request_error(cluster.node(node_index), Request::lookup("order-18"));
         assert!(
@@ -196,7 +198,7 @@ fn request_id_is_committed_once() {
     assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:?}");
     cluster.node(1).stop();
     cluster.node(1).start().expect("the node restarts");
-    assert_eq!(ask(cluster.node(1), request(9)), first);
+    assert_eq!(ask(cluster.node(1), request(1)), first);
     for node_index in 0..3 {
         let expected = json!({"values": 2, "twice": [], "entries": 2});
         assert_eq!(ask(cluster.node(node_index), Request::query(&())).value, expected);

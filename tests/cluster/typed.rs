@@ -230,8 +230,10 @@ fn commands_and_replies_can_have_their_own_format() {
     node.stop();
     node.start().expect("the node restarts");
     // The reply was restored from a snapshot or computed again.
-    let reply = blobs.command_once("a", Blob(b"twice".to_vec())).wait().expect("committed");
+    let reply = blobs.command_once("a", Blob(b"once".to_vec())).wait().expect("committed");
     assert_eq!(reply, Blob(b"ecno".to_vec()));
+    let error = blobs.command_once("a", Blob(b"twice".to_vec())).wait().unwrap_err();
+    assert!(matches!(error, RequestError::Refused { .. }), "{error}");
     assert_eq!(blobs.query(|blobs| blobs.0.len()).wait().expect("an answer"), 21);
 }
 

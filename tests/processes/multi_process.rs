@@ -26,7 +26,7 @@ fn each_node_accepts_requests_and_prints_the_same_entries() {
         node.wait_for(0, "the newest entry", |line| line.ends_with(r#""the last" (id order-17)"#));
         assert_eq!(node.committed().len(), 4, "{}", node.last_output());
         // A command with a known id is not committed again, on any node.
-        assert_eq!(node.ask(r#":id order-17 "another""#, "ok "), newest);
+        assert_eq!(node.ask(r#":id order-17 "the last""#, "ok "), newest);
         assert_eq!(node.ask(":lookup order-17", "found "), newest.replace("ok", "found"));
         assert!(node.ask(":read", "read ").ends_with(r#": "the last""#));
     }

@@ -108,6 +108,7 @@ fn requests_print_json_without_control_characters() {
     assert_eq!(site.run("query", 0), "1\n");
     site.run("lookup first", 0);
     site.run("lookup second", 1);
+    assert_contains(&site.run("command 3 --id first", 1), "belongs to another command");
     assert_contains(&site.run("command text", 1), "not JSON");
     site.run(r#"command "\u001b[2J\u009b\u202e""#, 0);
     assert_eq!(site.run("query --local", 0), "\"\\u001b[2J\\u009b\\u202e\"\n");

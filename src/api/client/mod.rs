@@ -436,10 +436,9 @@ impl Request {
     }
 
     /// Sets the request id of a command, which has 1 to 256 bytes. As long as the cluster remembers
-    /// the id, only the first command with this id takes effect. Further commands with the same id,
-    /// at any node, return the first reply, even if their values differ. So an id must belong to one
-    /// operation: if clients of your program choose the ids, add the name of the client and of the
-    /// operation. If this method is called several times, the last id is used.
+    /// the id, only the first command with this id takes effect. A retry at any node returns the
+    /// first reply. [Another command](crate::guide::requests#one-id-for-one-command) with this id ends
+    /// with [`RequestError::Refused`]. If this method is called several times, the last id is used.
     ///
     /// Only commands have request ids. If you set the id of another request, `client_request`
     /// returns [`RequestError::Invalid`].

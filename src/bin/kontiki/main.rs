@@ -110,7 +110,8 @@ enum Command {
         /// The command as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
-        /// Commit it only once, as long as the cluster remembers this id (the last 131,072)
+        /// Commit it only once, as long as the cluster remembers this id (the last 131,072). Another
+        /// command with this id is refused
         #[arg(long)]
         id: Option<String>,
     },

@@ -379,7 +379,8 @@ impl<M: Replicated, E: Endpoint> Client<M, E> {
     }
 
     /// Commits a command once, even if it is sent several times with this id, or at several nodes.
-    /// Every call returns the reply to the first one. See [`Request::id`].
+    /// Every call returns the reply to the first one. Another command with this id ends with
+    /// [`RequestError::Refused`]. See [`Request::id`].
     ///
     /// After [`RequestError::Unknown`], you can therefore repeat the call, unless more than 131,072
     /// other commands with ids were committed since the first attempt.

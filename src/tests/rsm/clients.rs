@@ -183,6 +183,16 @@ fn tiny_limits() -> impl Strategy<Value = ReplyLimits> {
     )
 }
 
+/// A remote client writes a call of the shared structures in the format of the current level.
+#[test]
+fn the_copies_of_a_generated_id_may_differ() {
+    let mut node = Node::new(&ReplyLimits::default(), 4);
+    let Sent { id, .. } = node.generate(7, 1, Some(1));
+    step(&mut node.rsm, 1, &with_id(1, 1, &id, 1));
+    let outcomes = step(&mut node.rsm, 1, &with_id(1, 2, &id, 2));
+    assert!(matches!(outcomes[..], [SessionOutcome::Replied { .. }]), "{outcomes:?}");
+}
+
 /// Remembers all applied commands, without limits.
 #[derive(Default)]
 struct Model {

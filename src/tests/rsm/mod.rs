@@ -30,10 +30,21 @@ use crate::types::operation;
 #[derive(Clone, Debug)]
 pub(super) enum TestEntry {
     Open(NodeInstance),
-    Command { session: u64, seq: u64, floor: u64, id: Option<String>, json: usize },
-    Renew { session: u64, floor: u64 },
+    Command {
+        session: u64,
+        seq: u64,
+        floor: u64,
+        id: Option<String>,
+        json: usize,
+    },
+    Renew {
+        session: u64,
+        floor: u64,
+    },
     Undecodable,
     Internal,
+    /// Raises the feature level, which is 3 at first.
+    Level(u32),
 }
 
 impl TestEntry {
@@ -47,7 +58,7 @@ impl TestEntry {
             }
             TestEntry::Renew { session, floor } => operation::renew(Index(*session), *floor),
             TestEntry::Undecodable => Bytes::from_static(b"\x09junk"),
-            TestEntry::Internal => return None,
+            TestEntry::Internal | TestEntry::Level(_) => return None,
         })
     }
 }
@@ -58,6 +69,9 @@ pub(super) fn step(rsm: &mut ReplicatedState, term: u64, entry: &TestEntry) -> V
     match entry.payload() {
         Some(payload) => rsm.apply(index, Term(term), &payload, &mut outcomes),
         None => rsm.skip(index, Term(term)),
+    }
+    if let TestEntry::Level(level) = entry {
+        rsm.set_feature_level(*level);
     }
     outcomes
 }

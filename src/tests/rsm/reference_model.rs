@@ -20,6 +20,10 @@ struct ModelReply {
     term: u64,
     /// Position in `ReferenceModel::values`.
     value: Option<usize>,
+    /// The command, if it was applied at a level that compares commands.
+    command: Option<usize>,
+    /// Whether the session has refused another command with the id of this one.
+    is_refusal: bool,
 }
 
 struct ModelSession {
@@ -34,6 +38,7 @@ struct ModelSession {
 pub(super) struct ReferenceModel {
     limits: ReplyLimits,
     own: NodeInstance,
+    level: u32,
     now: u64,
     sessions: BTreeMap<u64, ModelSession>,
     own_sessions: Vec<u64>,
@@ -49,6 +54,7 @@ impl ReferenceModel {
         ReferenceModel {
             limits: limits.clone(),
             own,
+            level: 3,
             now: 0,
             sessions: BTreeMap::new(),
             own_sessions: Vec::new(),
@@ -105,6 +111,13 @@ impl ReferenceModel {
         RawReply::new(reply.index, reply.term, (!dropped).then_some(Output::Json(value)))
     }
 
+    fn outcome(&self, session: Index, seq: u64, reply: &ModelReply) -> SessionOutcome {
+        match reply.is_refusal {
+            true => SessionOutcome::IdInUse { session, seq, first: Index(reply.index) },
+            false => SessionOutcome::Replied { session, seq, reply: self.reply(reply) },
+        }
+    }
+
     fn lookup(&self, id: &str) -> Option<RawReply> {
         let found = self.ids.iter().find(|(known, _)| known == id)?;
         Some(self.reply(&found.1))
@@ -120,7 +133,10 @@ impl ReferenceModel {
 
     pub(super) fn apply(&mut self, index: u64, term: u64, step: &TestEntry) -> Vec<SessionOutcome> {
         let mut outcomes = Vec::new();
-        if matches!(step, TestEntry::Internal) {
+        if let TestEntry::Level(level) = step {
+            self.level = *level;
+        }
+        if matches!(step, TestEntry::Internal | TestEntry::Level(_)) {
             return outcomes;
         }
         self.now += 1;
@@ -142,7 +158,7 @@ impl ReferenceModel {
                 let id = id.as_deref();
                 outcomes.extend(self.command(index, term, *session, *seq, id, *json));
             }
-            TestEntry::Undecodable | TestEntry::Internal => {}
+            TestEntry::Undecodable | TestEntry::Internal | TestEntry::Level(_) => {}
         }
         let span = self.limits.session_span;
         let is_expired = |session: &ModelSession| self.now - session.last_used > span;
@@ -164,10 +180,8 @@ impl ReferenceModel {
         for (id, live) in self.sessions.iter().filter(|(_, live)| live.instance == own) {
             let session = Index(*id);
             outcomes.push(SessionOutcome::Opened { session });
-            outcomes.extend(live.replies.iter().map(|(seq, reply)| {
-                let reply = self.reply(reply);
-                SessionOutcome::Replied { session, seq: *seq, reply }
-            }));
+            outcomes
+                .extend(live.replies.iter().map(|(seq, reply)| self.outcome(session, *seq, reply)));
         }
         outcomes
     }
@@ -239,13 +253,18 @@ impl ReferenceModel {
             });
         }
         let known = self.ids.iter().find(|(known, _)| Some(&known[..]) == id);
-        let known = known.map(|(_, reply)| reply.clone());
+        let known =
+            known.map(|(_, reply)| match reply.command.is_some_and(|first| first != json) {
+                true => ModelReply { value: None, is_refusal: true, ..reply.clone() },
+                false => reply.clone(),
+            });
         let mut direct_reply = None;
         let reply = known.unwrap_or_else(|| {
             self.newest = json!(json);
             let value = TextMachine::value(json);
             direct_reply = Some(RawReply::new(index, term, Some(Output::Json(value.clone()))));
-            let reply = ModelReply { index, term, value: self.keep(value) };
+            let (value, command) = (self.keep(value), (self.level >= 4).then_some(json));
+            let reply = ModelReply { index, term, value, command, is_refusal: false };
             if let Some(id) = id {
                 self.ids.push((id.to_string(), reply.clone()));
                 if self.ids.len() > self.limits.max_ids {
@@ -257,8 +276,9 @@ impl ReferenceModel {
         let live = self.sessions.get_mut(&session).expect("it is live");
         live.replies.insert(seq, reply.clone());
         live.slots_end = live.slots_end.max(seq + 1);
-        let reply = direct_reply.unwrap_or_else(|| self.reply(&reply));
-        is_own.then_some(SessionOutcome::Replied { session: name, seq, reply })
+        let direct =
+            direct_reply.map(|reply| SessionOutcome::Replied { session: name, seq, reply });
+        is_own.then(|| direct.unwrap_or_else(|| self.outcome(name, seq, &reply)))
     }
 }
 
@@ -271,12 +291,14 @@ pub(super) fn log(limit: usize) -> impl Strategy<Value = Vec<(u64, TestEntry)>> 
         12 => (0..8u64, 0..20u64, 0..7u64, id, 0..40usize).prop_map(
             |(session, seq, distance, id, json)| {
                 let (floor, id) = (seq.saturating_sub(distance), id.map(str::to_string));
+                // With few values, many commands with an id are retries.
+                let json = if id.is_some() { json % 3 * 19 } else { json };
                 TestEntry::Command { session, seq, floor, id, json }
             }
         ),
         1 => (0..8u64, 0..20u64).prop_map(|(session, floor)| TestEntry::Renew { session, floor }),
         1 => Just(TestEntry::Undecodable),
-        1 => Just(TestEntry::Internal),
+        1 => prop_oneof![Just(TestEntry::Internal), Just(TestEntry::Level(4))],
     ];
     proptest::collection::vec(entry, 1..limit).prop_map(|entries| {
         let mut opened = Vec::new();
@@ -288,7 +310,7 @@ pub(super) fn log(limit: usize) -> impl Strategy<Value = Vec<(u64, TestEntry)>> 
                     let index = opened.iter().rev().nth(*session as usize);
                     *session = index.copied().unwrap_or(1_000);
                 }
-                TestEntry::Undecodable | TestEntry::Internal => {}
+                TestEntry::Undecodable | TestEntry::Internal | TestEntry::Level(_) => {}
             }
             (at / 9, entry)
         });

@@ -102,6 +102,12 @@ pub(super) fn refusal(rsm: &mut ReplicatedState, bytes: &[u8]) -> String {
     error.to_string()
 }
 
+/// Like `restore`. A real snapshot contains the feature level in its members.
+fn restore_from(rsm: &mut ReplicatedState, origin: &ReplicatedState) -> Vec<SessionOutcome> {
+    rsm.set_feature_level(origin.feature_level());
+    restore(rsm, &snapshot(origin))
+}
+
 fn total(rsm: &ReplicatedState) -> Value {
     rsm.query(b"0").expect("it is JSON").decode().value
 }
@@ -413,12 +419,11 @@ proptest! {
         for (index, (term, entry)) in (1..).zip(&log[..cut]) {
             model.apply(index, *term, entry);
         }
-        let bytes = snapshot(&origin);
         let mut follower = after(&log[..behind % (cut + 1)], &limits);
         let mut empty = with_hash_machine(other, &limits);
         let known: Vec<_> = follower.own_sessions().iter().copied().collect();
-        prop_assert_eq!(restore(&mut follower, &bytes), model.restored(own, &known));
-        prop_assert_eq!(restore(&mut empty, &bytes), model.restored(other, &[]));
+        prop_assert_eq!(restore_from(&mut follower, &origin), model.restored(own, &known));
+        prop_assert_eq!(restore_from(&mut empty, &origin), model.restored(other, &[]));
         for (term, entry) in &log[cut..] {
             for node in [&follower, &empty] {
                 prop_assert_eq!(node.digest(), origin.digest());
@@ -465,12 +470,12 @@ proptest! {
                         let payload = joined.slice(ranges[at].clone());
                         batched.apply(index, term, &payload, &mut outcomes);
                     }
-                    None => batched.skip(index, term),
+                    None => drop(step(&mut batched, term.0, entry)),
                 }
                 step(&mut restored, term.0, entry);
             }
             handed_on = std::mem::replace(&mut restored, with_hash_machine(instance(3), &limits));
-            restore(&mut restored, &snapshot(&handed_on));
+            restore_from(&mut restored, &handed_on);
         }
         prop_assert_eq!(&snapshot(&batched), &one_by_one);
         prop_assert_eq!(&snapshot(&handed_on), &one_by_one);

@@ -199,6 +199,22 @@ fn the_encoding_matches_the_documented_format() {
     assert_eq!(snapshot(&plain()), empty);
 }
 
+#[test]
+fn fingerprints_and_refusals_match_the_documented_format() {
+    let mut rsm = plain();
+    let log = [open(1), with_id(1, 0, "a", 5), TestEntry::Level(4), with_id(1, 1, "b", 5)];
+    log.iter().for_each(|entry| drop(step(&mut rsm, 1, entry)));
+    step(&mut rsm, 1, &with_id(1, 2, "b", 6));
+    let slots = [&[3, 2, 1, 0, 4, 1, 0, 4, 1][..], &[0xff; 9], &[1]].concat();
+    let ids = [0, 2, 1, b'a', 2, 1, 0, 0, 1, b'b', 4, 1, 0];
+    let fingerprint = [0, 1, 176, 31, 162, 93, 176, 25];
+    let end = [&slots[..], &[0], &ids, &fingerprint, &[0]].concat();
+    let mut bytes = snapshot(&rsm);
+    assert_eq!((bytes[0], &bytes[bytes.len() - end.len()..]), (10, &end[..]));
+    bytes[0] = 9;
+    assert!(refusal(&mut plain(), &bytes).contains("does not exist"), "a refusal needs version 10");
+}
+
 type Change = fn(&mut SnapshotFields);
 
 /// In each case, one part of the snapshot has an extreme value that is still accepted.

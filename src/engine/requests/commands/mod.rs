@@ -60,6 +60,15 @@ const MAX_BATCH_LEN: Limit<usize> = Limit::new(4096, 1..=4);
 const REFUSED_BY_LEADER: &str = "the leader cannot decode this command, and has refused it: the \
      state machine of the cluster is of another kind or version than that of this node";
 
+#[cold]
+fn id_in_use(first: Index) -> RequestError {
+    let reason = format!(
+        "its request id belongs to another command, entry {first}. Give each command its own id, \
+         and do not change a command for a retry. A lookup of the id returns the first reply"
+    );
+    RequestError::Refused { reason }
+}
+
 /// The content of a command.
 #[derive(Debug)]
 enum CommandBody {
@@ -352,6 +361,14 @@ impl<T> Commands<T> {
                 self.remove_ended();
             }
             SessionOutcome::Replied { reply, .. } => return Some(reply),
+            SessionOutcome::IdInUse { session, seq, first } if self.session == Some(session) => {
+                if seq == self.accepted_end {
+                    (self.retry_timer, self.timeouts) = (None, 0);
+                }
+                results.push((self.take(seq)?.ticket, Err(id_in_use(first))));
+                self.last_replied = seq;
+                self.remove_ended();
+            }
             // The command was not applied, and its sequence number is still unused. It is sent again
             // after the timeout, with a higher floor and a newer `since`.
             SessionOutcome::Refused { session, seq, index, is_late }
