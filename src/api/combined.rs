@@ -114,9 +114,9 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
     fn command_check(&self, token: Internal) -> Option<CommandCheck> {
         let (main, extension) =
             (self.main.command_check(token)?, self.initial.command_check(token)?);
-        Some(Arc::new(move |bytes| match Self::is_for_extension(bytes) {
-            true => extension(bytes),
-            false => main(bytes),
+        Some(Arc::new(move |bytes, is_exact| match Self::is_for_extension(bytes) {
+            true => extension(bytes, is_exact),
+            false => main(bytes, is_exact),
         }))
     }
 

@@ -29,6 +29,7 @@ pub struct Entry {
     /// The feature level of the cluster at this entry, while the entry is applied.
     feature_level: u32,
     is_validated: bool,
+    is_exact: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -102,6 +103,7 @@ impl Entry {
             program_version: 0,
             feature_level: u32::MAX,
             is_validated: true,
+            is_exact: true,
             payload,
             id,
             value,
@@ -132,8 +134,14 @@ impl Entry {
         Entry { feature_level, ..self }
     }
 
-    pub(crate) fn with_validation(self, is_validated: bool) -> Entry {
-        Entry { is_validated, ..self }
+    pub(crate) fn with_checks(self, is_validated: bool, is_exact: bool) -> Entry {
+        Entry { is_validated, is_exact, ..self }
+    }
+
+    /// Returns whether all members refuse an unknown field of the command, and a reply that would
+    /// change, at this point of the log.
+    pub(crate) fn is_exact(&self) -> bool {
+        self.is_exact
     }
 
     /// Returns whether all members ran `Replicated::command_validator` at this point of the log.

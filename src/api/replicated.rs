@@ -23,8 +23,9 @@ use crate::api::state_machine::{CommandCheck, ReadResult, StateMachine, StateVie
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::threads::program_log::{self, Fields};
-use crate::types::encoding::content::excerpt;
-use crate::types::encoding::json::encode_exactly;
+use crate::types::encoding::content::without_values;
+use crate::types::encoding::fields::decode_all;
+use crate::types::encoding::json::{check_variants, encode_exactly};
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state;
 
@@ -65,8 +66,9 @@ use crate::types::encoding::state;
 /// # New versions of your program
 ///
 /// A node refuses a request whose command it cannot decode. If it cannot decode a command that
-/// another node has accepted, it stops and keeps its log. So only send new kinds of commands when
-/// all nodes run the new version, and keep the old kinds. See
+/// another node has accepted, it stops and keeps its log. An unknown field counts like an unknown
+/// variant. So only send new variants and fields when all nodes run the new version, and keep the old
+/// ones. See
 /// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a replicated type",
@@ -84,6 +86,7 @@ pub trait Replicated: Restorable + Send + 'static {
     /// # Errors
     ///
     /// An error stops this node. The reported reason contains the error and the index of the entry.
+    /// It omits the command, which may contain a password.
     /// Only return an error if the node cannot continue, for example because its database has
     /// failed. All nodes apply the same commands, so an error that depends on the command stops the
     /// whole cluster. For an invalid command, return a reply that describes the problem.
@@ -247,11 +250,12 @@ impl fmt::Display for Fatal {
 
 /// A command or a reply that can be converted to bytes.
 ///
-/// All types that implement `Serialize` and `Deserialize` are converted to JSON. JSON is readable
-/// in log messages, and tolerates new fields. Values that JSON would change are errors: NaN,
-/// infinite numbers, `Some(None)`, `Some(())` and `Some(Value::Null)`. [`Request`] describes the
-/// other limits. In a reply, the keys of a map can change their order, so use a list of pairs if it
-/// matters.
+/// All types that implement `Serialize` and `Deserialize` are converted to JSON, which other
+/// languages can read. Values that JSON would change are errors: NaN, infinite numbers, `Some(None)`,
+/// `Some(())`, `Some(Value::Null)`, and a variant of an
+/// [untagged enum](crate::guide::state_machines#untagged-enums) that would arrive as another one.
+/// [`Request`] describes the other limits. In a reply, the keys of a map can change their order, so
+/// use a list of pairs if it matters.
 ///
 /// Inside `#[serde(tag)]`, `untagged` and `flatten`, use texts as the keys of maps, because serde
 /// cannot read other keys from JSON there. Such a command is
@@ -297,6 +301,18 @@ pub trait Codec: Sized {
     /// client receives an error, but the command is committed.
     fn decode(bytes: &[u8]) -> Result<Self, BoxError>;
 
+    /// Like `decode`, but fails at an unknown field.
+    #[doc(hidden)]
+    fn decode_exactly(bytes: &[u8], _: Internal) -> Result<Self, BoxError> {
+        Self::decode(bytes)
+    }
+
+    /// Fails if the result of `to_output` would be read back as another variant.
+    #[doc(hidden)]
+    fn check_output(&self, _: &Output, _: Internal) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     #[doc(hidden)]
     fn to_request(&self, _: Internal) -> Request {
         match self.encode() {
@@ -331,6 +347,14 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
             .map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)?)
     }
 
+    fn decode_exactly(bytes: &[u8], _: Internal) -> Result<T, BoxError> {
+        str::from_utf8(bytes).map_or_else(|_| Self::decode(bytes), |json| Ok(decode_all(json)?))
+    }
+
+    fn check_output(&self, output: &Output, _: Internal) -> Result<(), BoxError> {
+        Ok(check_variants(self, || output.parse())?)
+    }
+
     fn to_request(&self, _: Internal) -> Request {
         Request::exact_command(self)
     }
@@ -352,7 +376,8 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 ///
 /// - Maps with tuples or structs as keys, NaN, or more than 127 levels of arrays and objects.
 /// - Maps with numbers as keys inside `#[serde(tag)]`, `untagged` or `flatten`. If such a map first
-///   appears in a state of more than 1 MiB, one snapshot fails, and the next one succeeds.
+///   appears in a state of more than 1 MiB, one snapshot fails, and the next one succeeds. The same
+///   holds for floats there, if a package enables the feature `arbitrary_precision` of `serde_json`.
 ///
 /// Implement this trait yourself if the state is stored elsewhere, or if you need another format.
 /// Your type must then not implement both `Serialize` and `Deserialize`.
@@ -469,7 +494,7 @@ impl<M: Replicated> StateMachine for M {
                 program_log::write(
                     Level::Warn,
                     program_log::node_of(&std::thread::current()),
-                    format_args!("skipped an entry: {error}: {}", entry.content().excerpt()),
+                    format_args!("skipped entry {}: {error}", entry.index),
                     Fields { index: Some(entry.index), ..Fields::default() },
                 );
                 json!({ "error": error.to_string() })
@@ -480,16 +505,19 @@ impl<M: Replicated> StateMachine for M {
 
     fn command_check(&self, _: Internal) -> Option<CommandCheck> {
         let validator = self.command_validator();
-        Some(Arc::new(move |bytes| {
-            Ok(M::feature_level_of(&decode_command::<M>(bytes, validator.as_ref())?))
+        Some(Arc::new(move |bytes, is_exact| {
+            Ok(M::feature_level_of(&decode_command::<M>(bytes, is_exact, validator.as_ref())?))
         }))
     }
 
     fn apply_entry(&mut self, entry: &Entry, token: Internal) -> Result<Output, BoxError> {
         let validator = self.command_validator().filter(|_| entry.is_validated());
-        let command = decode_command::<M>(entry.bytes(), validator.as_ref())?;
+        let command = decode_command::<M>(entry.bytes(), entry.is_exact(), validator.as_ref())?;
         let reply = Replicated::apply(self, command, entry).map_err(|Fatal(error)| error)?;
-        let output = reply.to_output(token);
+        let output = reply.to_output(token).and_then(|output| match entry.is_exact() {
+            true => reply.check_output(&output, token).map(|()| output),
+            false => Ok(output),
+        });
         Ok(output.unwrap_or_else(|error| {
             Output::Error(format!("the reply cannot be encoded: {error:#}"))
         }))
@@ -566,11 +594,15 @@ impl<M: Replicated> StateMachine for M {
 
 fn decode_command<M: Replicated>(
     bytes: &[u8],
+    is_exact: bool,
     validator: Option<&CommandValidator<M::Command>>,
 ) -> Result<M::Command, Undecodable> {
-    // The error may quote any part of the command.
-    let undecodable = |error: BoxError| Undecodable(excerpt(&format!("{error:#}")));
-    let command = M::Command::decode(bytes).map_err(undecodable)?;
+    let undecodable = |error: BoxError| Undecodable(without_values(&error));
+    let command = match is_exact {
+        true => M::Command::decode_exactly(bytes, Internal(())),
+        false => M::Command::decode(bytes),
+    };
+    let command = command.map_err(undecodable)?;
     validator.map_or(Ok(()), |validate| validate(&command)).map_err(undecodable)?;
     Ok(command)
 }
@@ -584,7 +616,7 @@ mod tests {
 
     #[derive(serde::Serialize, serde::Deserialize)]
     enum Command {
-        Toggle,
+        Toggle {},
     }
 
     impl Replicated for Switch {
@@ -595,10 +627,11 @@ mod tests {
         }
     }
 
-    /// The error of `serde` quotes the unknown variant. It is logged, and cached as the reply.
+    /// The error quotes the name of the unknown field. It is logged, and cached as the reply.
     #[test]
     fn the_error_for_an_invalid_command_is_one_short_line() {
-        let entry = Entry::new(1, 1, &format!("a\n\x1b{}", "ä".repeat(10_000))).unwrap();
+        let name = format!("a\n\x1b{}", "ä".repeat(10_000));
+        let entry = Entry::new(1, 1, &json!({"Toggle": {name: 1}})).unwrap();
         let reply = StateMachine::apply(&mut Switch, &entry);
         let error = reply["error"].as_str().expect("an error");
         assert!(error.chars().count() < 250, "{} bytes", error.len());

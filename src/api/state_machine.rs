@@ -19,8 +19,8 @@ use crate::types::encoding::output::Output;
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
 
 /// Returns the feature level that a command needs, or an error if a typed state machine cannot
-/// decode it.
-pub(crate) type CommandCheck = Arc<dyn Fn(&[u8]) -> Result<u32, BoxError> + Send + Sync>;
+/// decode it. The second argument is `Entry::is_exact`.
+pub(crate) type CommandCheck = Arc<dyn Fn(&[u8], bool) -> Result<u32, BoxError> + Send + Sync>;
 
 /// The answer to a query, or the topic for which a watch waits.
 pub(crate) type ReadResult = Result<Result<Output, Topic>, BoxError>;
@@ -62,8 +62,8 @@ impl std::error::Error for Undecodable {}
 /// # Panics
 ///
 /// If a function panics, the node stops. The program continues, unless it is compiled with
-/// `panic = "abort"`. The next call to the node returns an error with the name of the function, the
-/// index of the entry and, for `apply`, the beginning of its value. All nodes apply the same entry,
+/// `panic = "abort"`. The next call to the node returns an error with the name of the function and
+/// the index of the entry. It omits the value, which may be secret. All nodes apply the same entry,
 /// and apply it again after each restart. Therefore an `apply` that panics stops the whole cluster,
 /// until you deploy a version of the program that accepts this entry. For an invalid command,
 /// return a value that describes the error instead.

@@ -311,7 +311,8 @@ impl AgreedState {
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
         let entry = entry.with_program_version(self.program_version);
-        let entry = entry.with_validation(legacy::validates_commands(feature_level));
+        let is_validated = legacy::validates_commands(feature_level);
+        let entry = entry.with_checks(is_validated, legacy::decodes_exactly(feature_level));
         self.newest = Some(entry.with_feature_level(feature_level));
     }
 
@@ -869,30 +870,29 @@ impl ReplicatedState {
         } else {
             // The state machine may have skipped the command before this start.
             let check = state_machine.command_check(Internal(())).filter(|_| !is_checked)?;
-            check(entry.bytes()).err()?
+            check(entry.bytes(), entry.is_exact()).err()?
         };
         drop(call);
         self.on_apply_error(&error, is_checked)
     }
 
     /// Skips the newest command if it cannot be decoded and no node has checked it, because it may
-    /// be garbage for all nodes. Any other error stops this node.
+    /// be garbage for all nodes. Any other error stops this node. No message quotes the command, which
+    /// may contain a password.
     #[cold]
     fn on_apply_error(&mut self, error: &BoxError, is_checked: bool) -> Option<Output> {
-        let entry = self.state.newest.as_ref().expect("a command is being applied");
-        let (index, excerpt) = (entry.index, entry.content().excerpt());
+        let index = self.state.applied.0;
         let Some(Undecodable(reason)) = error.downcast_ref() else {
             let callback = Callback::Apply;
-            self.failure =
-                Some(format!("{callback} failed at entry {index}, {excerpt}: {error:#}"));
+            self.failure = Some(format!("{callback} failed at entry {index}: {error:#}"));
             return None;
         };
         self.codec_failures += 1;
         if is_checked {
             let kind = self.state_machine.as_deref().map(kind_of).unwrap_or_default();
             self.failure = Some(format!(
-                "this version of the program cannot decode the command at entry {index}, \
-                 {excerpt}: {reason}. Its state machine ({kind}) is of another kind or version \
+                "this version of the program cannot decode the command at entry {index}: \
+                 {reason}. Its state machine ({kind}) is of another kind or version \
                  than that of the node that accepted the command. The log is kept. Start the node \
                  with a version that can decode this command"
             ));
@@ -902,8 +902,8 @@ impl ReplicatedState {
             Level::Warn,
             &self.node_name,
             format_args!(
-                "skipped an entry, because this version of the program cannot decode the command: \
-                 {reason}: {excerpt}"
+                "skipped entry {index}, because this version of the program cannot decode its \
+                 command: {reason}"
             ),
             Fields { index: Some(index), ..Fields::default() },
         );

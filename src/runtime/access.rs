@@ -100,7 +100,7 @@ impl NodeAccess<'_> {
 /// Returns the feature level that the value of a command needs, or why the state machine cannot
 /// decode it. A panic is an error, too.
 pub(super) fn decode_value(check: &CommandCheck, value: &[u8]) -> Result<u32, String> {
-    match catch_unwind(AssertUnwindSafe(|| check(without_mark(value)))) {
+    match catch_unwind(AssertUnwindSafe(|| check(without_mark(value), true))) {
         Ok(result) => result.map_err(|error| error.to_string()),
         Err(panic) => Err(format!(
             "decoding the command panicked: {}",

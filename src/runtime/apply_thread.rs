@@ -25,13 +25,10 @@ use crate::engine::{self, ApplyJob, ApplyResult, JOB_QUERIES_US, UnreportedResul
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::storage::{OsFiles, SnapshotWriter};
-use crate::threads::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
+use crate::threads::callback_guard::{self, CallbackInProgress, CallbackMonitor};
 use crate::threads::program_log::MACHINE_THREAD;
-use crate::types::encoding::content::Content;
 use crate::types::encoding::output::Output;
 use crate::types::ids::Time;
-use crate::types::log_entry::Payload;
-use crate::types::operation::Operation;
 
 use super::slow_callbacks::SlowCallbacks;
 use super::stopwatch::Stopwatch;
@@ -318,7 +315,8 @@ impl Worker {
             Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
                 let message = callback_guard::panic_message(&*panic);
-                JobEnd::Panicked(describe_panic(rsm.callback_monitor().last_call(), job, &message))
+                let CallbackInProgress { callback, index, .. } = rsm.callback_monitor().last_call();
+                JobEnd::Panicked(format!("{callback} panicked at entry {index}: {message}"))
             }
         }
     }
@@ -376,27 +374,6 @@ impl Drop for ViewThread {
     }
 }
 
-/// Describes a panic: the callback, the index and value of its entry, and the panic message.
-fn describe_panic(call: CallbackInProgress, job: &ApplyJob, message: &str) -> String {
-    let CallbackInProgress { callback, index, .. } = call;
-    let entry = job.entries.iter().find(|(entry_index, _)| entry_index.0 == index);
-    let operation = entry.and_then(|(_, entry)| match &entry.payload {
-        Payload::Client(operation) => Some(operation),
-        Payload::Internal(_) => None,
-    });
-    let value = operation.and_then(|bytes| match Operation::decode(bytes) {
-        Some(Operation::Command(command)) => Content::decode(bytes.get(command.value_range)?),
-        _ => None,
-    });
-    match (callback, value) {
-        (Callback::Apply | Callback::OnCommit, Some(value)) => {
-            let excerpt = value.excerpt();
-            format!("{callback} panicked at entry {index}, {excerpt}: {message}")
-        }
-        _ => format!("{callback} panicked at entry {index}: {message}"),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -406,6 +383,7 @@ mod tests {
     use crate::types::encoding::command_buf::CommandBuf;
     use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Term};
     use crate::types::log_entry::LogEntry;
+    use crate::types::log_entry::Payload;
     use crate::types::operation;
 
     const OWN: NodeInstance = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
@@ -537,7 +515,7 @@ mod tests {
                 break reason;
             }
         };
-        assert!(reason.ends_with("panicked at entry 3, 1: in a-machine"), "{reason}");
+        assert!(reason.ends_with("panicked at entry 3: in a-machine"), "{reason}");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::types::encoding::content::without_values;
 use crate::types::encoding::json;
 use crate::types::encoding::shape::{Ordered, inspect};
 
@@ -24,8 +25,9 @@ where
     let text = text.and_then(|it| it.map_err(|it| it.to_string())).map_err(Error::Value)?;
     let copy: V = serde_json::from_str(&text).map_err(|error| {
         Error::Value(format!(
-            "the value cannot be read back from its JSON: {error}; check `skip_serializing_if`, \
-             and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`"
+            "the value cannot be read back from its JSON: {}; check `skip_serializing_if`, \
+             and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`",
+            without_values(&error)
         ))
     })?;
     // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
@@ -44,6 +46,7 @@ pub(super) fn decode_value<V: DeserializeOwned>(
     json: &str,
     what: impl FnOnce() -> String,
 ) -> Result<V, Error> {
-    serde_json::from_str(json)
-        .map_err(|error| Error::Value(format!("{} has another type: {error}", what())))
+    serde_json::from_str(json).map_err(|error| {
+        Error::Value(format!("{} has another type: {}", what(), without_values(&error)))
+    })
 }

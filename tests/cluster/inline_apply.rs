@@ -165,10 +165,8 @@ fn a_panic_lets_the_node_fail() {
     let node = start_node(&config, "single");
     assert_eq!(request_error(&node, "fatal"), RequestError::Unknown);
     let reason = request_error(&node, "next").to_string();
-    assert!(
-        reason.contains("apply panicked") && reason.contains("\"fatal\": inline: true"),
-        "{reason}"
-    );
+    assert!(reason.contains("apply panicked") && reason.ends_with(": inline: true"), "{reason}");
+    assert!(!reason.contains("fatal"), "{reason}");
 }
 
 #[test]

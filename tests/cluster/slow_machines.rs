@@ -355,8 +355,8 @@ fn error_after_a_panic_in_apply_contains_the_entry() {
         Err(RequestError::Failed { reason, .. }) => Some(reason),
         _ => None,
     });
-    let expected = format!("StateMachine::apply panicked at entry {}, {{\"bomb\":\"xxx", index + 1);
-    assert!(reason.contains(&expected), "{reason}");
+    let expected = format!("StateMachine::apply panicked at entry {}: ", index + 1);
+    assert!(reason.contains(&expected) && !reason.contains("bomb"), "{reason}");
     assert!(reason.contains("objects are not supported") && reason.len() < 1_000, "{reason}");
 }
 

@@ -387,8 +387,8 @@ fn a_reply_can_be_an_empty_tuple_variant() {
     assert_eq!(Client::<Done>::new(&node).command(()).wait(), Ok(Done::Done()));
 }
 
-/// An error in `apply` stops the node. The message contains the entry, so that the cause can be
-/// found.
+/// An error in `apply` stops the node. The message names the entry, but omits the command, which may
+/// contain a password.
 #[test]
 fn error_of_apply_stops_the_node_and_names_the_entry() {
     let node = single(|config| config.state_machine(|_| Blobs::default()));
@@ -400,9 +400,10 @@ fn error_of_apply_stops_the_node_and_names_the_entry() {
         matches!(request_error(&node, 1), RequestError::Failed { .. })
     });
     let text = request_error(&node, 1).to_string();
-    for part in ["StateMachine::apply failed at entry", r#"b"disk full""#, "no space left"] {
+    for part in ["StateMachine::apply failed at entry", "no space left"] {
         assert!(text.contains(part), "{text}");
     }
+    assert!(!text.contains("disk full"), "{text}");
 }
 
 #[test]

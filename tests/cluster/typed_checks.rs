@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use kontiki::{
-    BoxError, Client, CommandValidator, Entry, Fatal, Health, Replicated, Request, RequestError,
-    StateMachine,
+    BoxError, Client, CommandValidator, Entry, Fatal, Health, Remote, Replicated, Request,
+    RequestError, StateMachine,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -70,6 +70,13 @@ fn restart_with(cluster: &mut Cluster, node: usize, keys: Value) {
     cluster.restart(node);
 }
 
+fn lead(cluster: &Cluster, name: &str) {
+    until("the transfer of the leadership", || {
+        let transfer = cluster.node(0).client_request(Request::transfer_leadership(name));
+        transfer.and_then(|pending| pending.wait()).is_ok()
+    });
+}
+
 fn failure_of(cluster: &Cluster, node: usize) -> String {
     until_some("the node to fail", || match cluster.status_of(node).health() {
         Health::Failed { reason, .. } => Some(reason),
@@ -116,7 +123,7 @@ fn a_program_that_cannot_decode_old_commands_stops_and_keeps_its_log() {
     let index = cluster.commit_everywhere(0, json!({"Set": {"key": "a"}}));
     install::<WithAuthor>(&mut cluster, 2);
     let reason = failure_of(&cluster, 2);
-    for part in [&format!("entry {index},"), "missing field `author`", "version that can decode"] {
+    for part in [&format!("entry {index}:"), "missing field `author`", "version that can decode"] {
         assert!(reason.contains(part), "{reason}");
     }
     install::<First>(&mut cluster, 2);
@@ -129,15 +136,121 @@ fn an_old_program_stops_at_a_new_command_and_applies_it_after_its_upgrade() {
     cluster.commit_everywhere(0, json!({"Set": {"key": "a"}}));
     (0..2).for_each(|node| install::<WithDelete>(&mut cluster, node));
     // An old leader would refuse the command.
-    until("node 0 to lead", || {
-        let transfer = cluster.node(0).client_request(Request::transfer_leadership("delete0"));
-        transfer.and_then(|pending| pending.wait()).is_ok()
-    });
+    lead(&cluster, "delete0");
     ask(cluster.node(0), Request::command(&WithDelete::Delete).id("with an id"));
-    assert!(failure_of(&cluster, 2).contains("unknown variant `Delete`"));
+    assert!(failure_of(&cluster, 2).contains("unknown variant, expected `Set`"));
     install::<WithDelete>(&mut cluster, 2);
     assert_eq!(state(cluster.node(2)), json!([{"Set": {"key": "a"}}, "Delete"]));
     until("the node to be ready", || cluster.status_of(2).has_rejoined());
+}
+
+#[test]
+fn an_old_leader_refuses_a_new_field_and_an_old_follower_stops_at_it() {
+    let mut cluster = start("field", 3, json!({}), history::<First>);
+    (0..2).for_each(|node| install::<WithAuthor>(&mut cluster, node));
+    let command = json!({"Set": {"key": "a", "author": "ann"}});
+    assert!(invalid(cluster.node(2).client_request(&command)).contains("unknown field `author`"));
+    lead(&cluster, "field2");
+    let refused = request_error(cluster.node(0), &command).to_string();
+    assert!(refused.contains("the leader cannot decode"), "{refused}");
+    lead(&cluster, "field0");
+    ask(cluster.node(0), &command);
+    assert!(failure_of(&cluster, 2).contains("unknown field `author`"));
+    install::<WithAuthor>(&mut cluster, 2);
+    assert_eq!(state(cluster.node(2)), json!([command]));
+}
+
+#[test]
+fn no_message_quotes_a_command_that_cannot_be_decoded() {
+    const PASSWORD: &str = "swordfish";
+    let mut checked = start("quoted", 1, json!({}), history::<String>);
+    ask(checked.node(0), PASSWORD);
+    install::<u32>(&mut checked, 0);
+    let refusing = start("unquoted", 1, json!({}), history::<First>);
+    let mut texts =
+        vec![failure_of(&checked, 0), invalid(refusing.node(0).client_request(PASSWORD))];
+
+    let mut unchecked = start("silent", 1, json!({}), untyped);
+    ask(unchecked.node(0), PASSWORD);
+    install::<First>(&mut unchecked, 0);
+    skipped_until(&unchecked, 0);
+    texts.extend(captured_log().iter().map(|(_, line)| line.clone()));
+    texts.retain(|text| text.contains(PASSWORD));
+    assert_eq!(texts, [""; 0]);
+}
+
+/// serde reads each `Set` as `Clear`, which comes first and fits.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Ambiguous {
+    Clear { key: u8 },
+    Set { key: u8, value: u8 },
+}
+
+#[test]
+fn a_command_that_would_become_another_variant_is_invalid() {
+    let cluster = start("ambiguous", 1, json!({}), history::<Ambiguous>);
+    let (set, clear) = (Ambiguous::Set { key: 1, value: 2 }, Ambiguous::Clear { key: 1 });
+    let member = Client::<History<Ambiguous>>::new(cluster.node(0));
+    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
+    let remote = Client::<History<Ambiguous>>::remote(&remote);
+    for pending in [member.command(set.clone()), remote.command(set.clone())] {
+        assert!(invalid(pending.wait()).contains("untagged"));
+    }
+    assert!(invalid(cluster.node(0).client_request(set)).contains("unknown field `value`"));
+    assert_eq!(member.command(clear.clone()).wait(), Ok(clear));
+    assert_eq!(state(cluster.node(0)), json!([{"key": 1}]));
+}
+
+#[test]
+fn a_reply_that_would_become_another_variant_is_an_error() {
+    #[derive(Serialize, Deserialize)]
+    struct Setter;
+    impl Replicated for Setter {
+        type Command = ();
+        type Reply = Result<Ambiguous, ()>;
+        fn apply(&mut self, (): (), _: &Entry) -> Result<Self::Reply, Fatal> {
+            Ok(Ok(Ambiguous::Set { key: 1, value: 2 }))
+        }
+    }
+    let cluster = start("setter", 1, json!({}), || Setter);
+    let reply = Client::<Setter>::new(cluster.node(0)).command(()).wait();
+    let is_explained = |reason: &str| reason.contains("untagged");
+    assert!(
+        matches!(&reply, Err(RequestError::NoReply { reason, .. }) if is_explained(reason)),
+        "{reply:?}"
+    );
+}
+
+#[test]
+fn another_command_with_a_known_id_is_refused_also_after_a_restart() {
+    let mut cluster = start("reused", 3, json!({"snapshot_every": 5}), history::<Value>);
+    let (pay, ship) = (json!({"pay": 17}), json!({"ship": 17}));
+    let index = ask(cluster.node(0), Request::command(&pay).id("order")).index;
+    let check = |cluster: &Cluster| {
+        let member = Client::<History<Value>>::new(cluster.node(1));
+        let remote = Remote::connect(&cluster.configs[0]).expect("a client");
+        let remote = Client::<History<Value>>::remote(&remote);
+        let send = |command: &Value| {
+            let (first, second) = (command.clone(), command.clone());
+            [member.command_once("order", first), remote.command_once("order", second)]
+        };
+        for pending in send(&ship) {
+            let Err(RequestError::Refused { reason, .. }) = pending.wait() else {
+                panic!("`ship` was not refused")
+            };
+            assert!(reason.contains(&format!("another command, entry {index}.")), "{reason}");
+        }
+        assert_eq!(send(&pay).map(|pending| pending.wait()), [Ok(pay.clone()), Ok(pay.clone())]);
+        assert_eq!(state(cluster.node(1)), json!([pay]));
+    };
+    until("snapshots", || {
+        check(&cluster);
+        (0..3).all(|node| has_snapshot(&cluster, node))
+    });
+    (0..3).for_each(|node| cluster.drop_node(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    check(&cluster);
 }
 
 /// Counts its commands. It knows the numbers up to `MAX`.
@@ -237,10 +350,7 @@ fn a_leader_that_has_skipped_a_command_hands_over() {
     cluster.commit_everywhere(1, json!("Delete"));
     install::<First>(&mut cluster, 0);
     skipped_until(&cluster, 0);
-    until("node 0 to lead", || {
-        let transfer = cluster.node(0).client_request(Request::transfer_leadership("leads0"));
-        transfer.and_then(|pending| pending.wait()).is_ok()
-    });
+    lead(&cluster, "leads0");
     cluster.wait_leader_among(1..3);
 }
 

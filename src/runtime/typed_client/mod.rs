@@ -25,6 +25,7 @@ use crate::api::state_machine::sealed::Internal;
 use crate::runtime::client_side::{self, Origin};
 use crate::runtime::node::RaftNode;
 use crate::runtime::remote::Remote;
+use crate::types::encoding::content::without_values;
 use crate::types::encoding::output::Output;
 
 use self::reader::{TypedReader, Waiter};
@@ -397,7 +398,9 @@ fn decode_answer<A: DeserializeOwned>(reply: &RawReply) -> Result<A, RequestErro
     let invalid = |reason| RequestError::Invalid { reason };
     let output =
         reply.output.as_ref().ok_or_else(|| invalid("the answer is nested too deeply".into()))?;
-    output.parse().map_err(|error| invalid(format!("the answer has another type: {error}")))
+    output.parse().map_err(|error| {
+        invalid(format!("the answer has another type: {}", without_values(&error)))
+    })
 }
 
 fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
@@ -407,7 +410,7 @@ fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
         Some(Output::Error(reason)) => reason.clone(),
         Some(output) => match T::from_output(output, Internal(())) {
             Ok(answer) => return Ok(answer),
-            Err(error) => format!("{error:#}: {}", reply.decode().value),
+            Err(error) => without_values(&error),
         },
     };
     Err(RequestError::NoReply { index, reason })

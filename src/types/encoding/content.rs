@@ -54,6 +54,24 @@ pub(crate) fn excerpt(text: &str) -> String {
     shown
 }
 
+/// Returns the error of a decoder for messages, without the value that serde quotes in it. That value
+/// may be a password.
+pub(crate) fn without_values(error: &(impl fmt::Display + ?Sized)) -> String {
+    let text = format!("{error:#}");
+    let starts = ["invalid type: ", "invalid value: ", "unknown variant "].map(|it| text.find(it));
+    let start = starts.into_iter().flatten().min();
+    let Some(quote) = start.and_then(|start| Some(start + text[start..].find(['"', '`'])?)) else {
+        return excerpt(&text);
+    };
+    // The value may contain these words, too.
+    let ends = [", expected ", ", there are no variants"].map(|it| text.rfind(it));
+    let end = ends.into_iter().flatten().max().unwrap_or(text.len());
+    match text.get(quote..end) {
+        Some(_) => excerpt(&[text[..quote].trim_end(), &text[end..]].concat()),
+        None => excerpt(&text),
+    }
+}
+
 /// Returns the JSON text or the bytes of a valid value, in constant time.
 #[inline]
 pub(crate) fn without_mark(value: &[u8]) -> &[u8] {
@@ -106,6 +124,25 @@ mod tests {
         }
         let long = Content::Bytes(&[b'x'; 300]).to_string();
         assert_eq!(long, format!("b\"{}\"... (300 bytes)", "x".repeat(32)));
+    }
+
+    #[test]
+    fn the_errors_of_serde_lose_their_values() {
+        #[derive(Debug, serde::Deserialize)]
+        enum Command {
+            Set(#[allow(dead_code)] u8),
+        }
+        for (json, expected) in [
+            (r#""a`, expected b""#, "unknown variant, expected `Set` at"),
+            (r#"{"Set":"a\", expected b"}"#, "invalid type: string, expected u8 at"),
+            (r#"{"Set":1234}"#, "invalid value: integer, expected u8 at"),
+            (r#"{"Set":[1234]}"#, "invalid type: sequence, expected u8 at"),
+        ] {
+            let text = without_values(&serde_json::from_str::<Command>(json).unwrap_err());
+            assert!(text.starts_with(expected), "{text}");
+        }
+        let text = "invalid type: map, expected `a`";
+        assert_eq!(without_values(text), text);
     }
 
     #[test]

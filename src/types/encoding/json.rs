@@ -9,7 +9,9 @@ use serde::de::{self, Deserialize, DeserializeOwned, Deserializer, MapAccess, Se
 use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
 
-use super::shape::{NON_FINITE, Ordered, inspect};
+use super::content::without_values;
+use super::plain::is_plain;
+use super::shape::{NON_FINITE, Ordered, has_same_outline, inspect};
 
 /// Maximum length of the buffer that a thread keeps for its next value, in bytes.
 const MAX_SCRATCH_BYTES: usize = 64 * 1024;
@@ -39,16 +41,19 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     })
 }
 
-/// Like `encode`, but also verifies that no part of the value is read back as `None`.
+/// Like `encode`, but also verifies that no part of the value is read back as `None`, or as another
+/// variant.
 pub(crate) fn encode_exactly<T: Serialize + DeserializeOwned, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {
     encode_with(value, Numbers::Unchanged, |json, has_null| {
-        if has_null {
-            check_nulls(value, || serde_json::from_slice(json))
-                .map_err(|error| format!("the value cannot be read back: {error}"))?;
-        }
+        let read_back = || serde_json::from_slice(json);
+        (if has_null { check_nulls(value, read_back) } else { Ok(()) })
+            .and_then(|()| check_variants(value, read_back))
+            .map_err(|error| {
+                format!("the value cannot be read back: {}", without_values(&error))
+            })?;
         Ok(use_json(json))
     })
 }
@@ -76,6 +81,22 @@ pub(crate) fn check_nulls<T: Serialize>(
         Err(_) if shape.has_non_finite => Err(de::Error::custom(NON_FINITE)),
         copy => shape.check_copy(&copy?),
     }
+}
+
+/// Returns an error if `read_back` returns another variant of an untagged enum. If it fails, the
+/// receiver of the value gets the same error, and reports it.
+#[inline]
+pub(crate) fn check_variants<T: Serialize + DeserializeOwned>(
+    value: &T,
+    read_back: impl FnOnce() -> serde_json::Result<T>,
+) -> serde_json::Result<()> {
+    if is_plain::<T>() || read_back().map_or(Ok(true), |copy| has_same_outline(value, &copy))? {
+        return Ok(());
+    }
+    Err(de::Error::custom(
+        "it would arrive as another value; give the variants of an untagged enum a tag, or fields \
+         that no earlier variant accepts, and replace `skip_deserializing` by `skip`",
+    ))
 }
 
 /// Encodes a value into a buffer of its own. Fails if it is nested too deeply, or contains a
@@ -454,6 +475,47 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_value_that_would_become_another_variant_is_refused() {
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Add(u8);
+        #[derive(serde::Serialize, serde::Deserialize)]
+        struct Subtract(u8);
+        #[derive(serde::Serialize, serde::Deserialize)]
+        #[serde(untagged)]
+        enum Command {
+            Add(Add),
+            Subtract(Subtract),
+            Lock { name: String },
+            Unlock { name: String },
+            Rename { name: String, new: String },
+        }
+        fn is_refused<T: Serialize + DeserializeOwned>(value: T) -> bool {
+            encode_exactly(&value, |_| ()).is_err_and(|error| error.contains("untagged"))
+        }
+        let name = String::new;
+        assert!(!is_refused([Command::Add(Add(1)), Command::Lock { name: name() }]));
+        assert!(is_refused(Command::Unlock { name: name() }));
+        assert!(is_refused([Command::Subtract(Subtract(1))]));
+        assert!(is_refused(Some(Command::Rename { name: name(), new: name() })));
+    }
+
+    #[test]
+    fn a_tagged_enum_may_trim_its_texts() {
+        fn trimmed<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+            String::deserialize(from).map(|text| text.trim().to_string())
+        }
+        #[derive(serde::Serialize, serde::Deserialize)]
+        #[serde(tag = "type")]
+        enum Command {
+            Greet {
+                #[serde(deserialize_with = "trimmed")]
+                name: String,
+            },
+        }
+        assert_eq!(encode_exactly(&Command::Greet { name: " a".into() }, |_| ()), Ok(()));
     }
 
     struct ByteArray;

@@ -3,7 +3,8 @@
 //! - `content` decodes the values of clients.
 //! - `command_buf` contains the value of a command, with room for its header.
 //! - `json` encodes requests and replies, and `state` the state of a typed state machine. `shape`
-//!   checks their values.
+//!   checks their values, and `fields` the fields of a command. `plain` finds the types that need
+//!   fewer checks.
 //! - `output` converts the results of commands and queries.
 //! - `reader` decodes primitive values, and encodes varints.
 //! - `entry` encodes and decodes log entries and memberships.
@@ -16,8 +17,10 @@
 pub mod command_buf;
 pub mod content;
 pub mod entry;
+pub(crate) mod fields;
 pub mod json;
 pub mod output;
+mod plain;
 pub mod reader;
 pub(crate) mod shape;
 pub mod snapshot;

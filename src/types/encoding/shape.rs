@@ -5,6 +5,7 @@
 //! compares the states of the nodes, so its algorithm is part of the feature level.
 
 use std::any::type_name;
+use std::mem::discriminant;
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::{Error, Result};
@@ -29,6 +30,7 @@ pub(crate) enum Ordered {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Shape {
     pub(crate) digest: u64,
+    pub(crate) has_float: bool,
     /// Whether the value contains NaN or an infinite number.
     pub(crate) has_non_finite: bool,
     /// Whether a `Some` contains a value that is written as `null`.
@@ -39,9 +41,20 @@ pub(crate) struct Shape {
 
 /// Returns the shape of a value. Fails if its `Serialize` fails, or if it is nested too deeply.
 pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T, ordered: Ordered) -> Result<Shape> {
-    let mut inspector = Inspector { shape: Shape::default(), ordered, nesting: 0, last_tag: None };
-    value.serialize(&mut inspector)?;
-    Ok(inspector.shape)
+    Inspector::new(ordered).run(value)
+}
+
+/// Returns whether two values have the same variants, fields and numbers. Their texts may differ,
+/// because a `Deserialize` may trim them.
+///
+/// An untagged enum does not write its variant. So inside of a value, two variants are equal if they
+/// have the same fields and types.
+pub(crate) fn has_same_outline<T: Serialize>(value: &T, copy: &T) -> Result<bool> {
+    let digest = |value: &T| {
+        let inspector = Inspector { is_outline: true, ..Inspector::new(Ordered::Tuples) };
+        inspector.run(value).map(|shape| shape.digest)
+    };
+    Ok(discriminant(value) == discriminant(copy) && digest(value)? == digest(copy)?)
 }
 
 impl Shape {
@@ -86,11 +99,27 @@ enum Tag {
 struct Inspector {
     shape: Shape,
     ordered: Ordered,
+    /// Whether the digest contains the names of structs, and no texts.
+    is_outline: bool,
     nesting: usize,
     last_tag: Option<Tag>,
 }
 
 impl Inspector {
+    fn new(ordered: Ordered) -> Inspector {
+        let shape = Shape::default();
+        Inspector { shape, ordered, is_outline: false, nesting: 0, last_tag: None }
+    }
+
+    fn run<T: Serialize + ?Sized>(mut self, value: &T) -> Result<Shape> {
+        value.serialize(&mut self)?;
+        Ok(self.shape)
+    }
+
+    fn add_struct(&mut self, name: &str) -> Result<()> {
+        if self.is_outline { self.add(Tag::Name, name.as_bytes()) } else { Ok(()) }
+    }
+
     fn add(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
         self.last_tag = Some(tag);
         self.shape.digest = XxHash64::oneshot(self.shape.digest ^ tag as u64, bytes);
@@ -187,6 +216,7 @@ impl<'a> Serializer for &'a mut Inspector {
     }
 
     fn serialize_f64(self, number: f64) -> Result<()> {
+        self.shape.has_float = true;
         self.shape.has_non_finite |= !number.is_finite();
         // The bits of a NaN differ between processors.
         let bits = if number.is_nan() { u64::MAX } else { number.to_bits() };
@@ -198,7 +228,7 @@ impl<'a> Serializer for &'a mut Inspector {
     }
 
     fn serialize_str(self, text: &str) -> Result<()> {
-        self.add(Tag::Text, text.as_bytes())
+        self.add(Tag::Text, if self.is_outline { &[] } else { text.as_bytes() })
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {
@@ -218,7 +248,8 @@ impl<'a> Serializer for &'a mut Inspector {
         self.add_null(Tag::Unit)
     }
 
-    fn serialize_unit_struct(self, _: &str) -> Result<()> {
+    fn serialize_unit_struct(self, name: &str) -> Result<()> {
+        self.add_struct(name)?;
         self.serialize_unit()
     }
 
@@ -226,7 +257,8 @@ impl<'a> Serializer for &'a mut Inspector {
         self.add(Tag::Name, variant.as_bytes())
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result<()> {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &str, value: &T) -> Result<()> {
+        self.add_struct(name)?;
         self.add_inner(value)
     }
 
@@ -264,7 +296,8 @@ impl<'a> Serializer for &'a mut Inspector {
         self.begin(true)
     }
 
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Collection<'a>> {
+    fn serialize_tuple_struct(self, name: &str, _: usize) -> Result<Collection<'a>> {
+        self.add_struct(name)?;
         self.begin(true)
     }
 
@@ -282,7 +315,8 @@ impl<'a> Serializer for &'a mut Inspector {
         self.begin(false)
     }
 
-    fn serialize_struct(self, _: &str, _: usize) -> Result<Collection<'a>> {
+    fn serialize_struct(self, name: &str, _: usize) -> Result<Collection<'a>> {
+        self.add_struct(name)?;
         self.begin(true)
     }
 

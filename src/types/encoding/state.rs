@@ -7,6 +7,7 @@
 //! JSON writes a number that is a key as a text. Inside a tagged enum or a flattened field, serde
 //! does not convert it back. Only reading shows this, and the state has changed by then. So a state
 //! with such keys is written in both formats, unless it is large and JSON has never failed for it.
+//! With the feature `arbitrary_precision` of `serde_json`, floats have the same problem.
 
 use std::any::type_name;
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::content::without_values;
 use super::json;
 use super::shape::{NON_FINITE, Ordered, Shape, inspect};
 
@@ -89,7 +91,8 @@ where
 }
 
 fn fallback<T: Serialize>(state: &T, shape: Shape, json_bytes: usize) -> Fallback {
-    if !shape.has_non_text_key {
+    let has_arbitrary_precision = || serde_json::from_str::<Value>("1e999").is_ok();
+    if !(shape.has_non_text_key || shape.has_float && has_arbitrary_precision()) {
         return Fallback::None;
     }
     if json_bytes > MAX_PRECAUTION_BYTES && !NEEDS_MESSAGE_PACK.lock().contains(type_name::<T>()) {
@@ -100,10 +103,11 @@ fn fallback<T: Serialize>(state: &T, shape: Shape, json_bytes: usize) -> Fallbac
 
 pub(crate) fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let [MESSAGE_PACK_MARK, rest @ ..] = bytes else {
-        return Ok(serde_json::from_slice(bytes)?);
+        return Ok(serde_json::from_slice(bytes).map_err(|error| without_values(&error))?);
     };
     NEEDS_MESSAGE_PACK.lock().insert(type_name::<T>());
-    Ok(T::deserialize(&mut rmp_serde::Deserializer::from_read_ref(rest).with_human_readable())?)
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest).with_human_readable();
+    Ok(T::deserialize(&mut decoder).map_err(|error| without_values(&error))?)
 }
 
 /// Returns the digest that the nodes compare. Returns `None` if the state cannot be serialized.
@@ -196,6 +200,26 @@ mod tests {
         needs_message_pack(tagged::<0>(0));
         needs_message_pack(Flattened { flags: [("a".into(), [(true, 1)].into())].into() });
         needs_message_pack(Untagged::Map([(-1, 1)].into()));
+    }
+
+    /// `.ci/run` also runs this test with the feature `arbitrary_precision` of `serde_json`.
+    #[test]
+    fn a_float_in_a_tagged_enum_is_restored() {
+        #[derive(Serialize, Deserialize, PartialEq, Debug)]
+        #[serde(tag = "type")]
+        enum Reading {
+            Celsius { degrees: f64 },
+        }
+        let state = (Reading::Celsius { degrees: 21.5 }, json!([0.5, 1]));
+        assert_eq!(load::<(Reading, Value)>(&saved(&state).unwrap()).unwrap(), state);
+    }
+
+    #[test]
+    fn an_error_does_not_quote_the_state() {
+        for bytes in [br#""secret""#.to_vec(), to_message_pack(&"secret").unwrap()] {
+            let error = load::<u8>(&bytes).unwrap_err().to_string();
+            assert!(!error.contains("secret"), "{error}");
+        }
     }
 
     #[test]
