@@ -104,7 +104,7 @@ impl Site {
 #[test]
 fn requests_print_json_without_control_characters() {
     let site = Site::new();
-    assert_eq!(site.run("command 2 --id first", 0), "null\n");
+    assert_eq!(site.run("command 1 --id first", 0), "null\n");
     assert_eq!(site.run("query", 0), "1\n");
     site.run("lookup first", 0);
     site.run("lookup second", 1);
