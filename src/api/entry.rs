@@ -30,6 +30,7 @@ pub struct Entry {
     feature_level: u32,
     cluster_created_us: u64,
     is_validated: bool,
+    is_exact: bool,
     /// The encoded client operation. The id and the value are parts of it.
     payload: Bytes,
     id: ByteRange,
@@ -104,6 +105,7 @@ impl Entry {
             feature_level: u32::MAX,
             cluster_created_us: 0,
             is_validated: true,
+            is_exact: true,
             payload,
             id,
             value,
@@ -143,8 +145,14 @@ impl Entry {
         self.cluster_created_us = unix_time_us;
     }
 
-    pub(crate) fn with_validation(self, is_validated: bool) -> Entry {
-        Entry { is_validated, ..self }
+    pub(crate) fn with_checks(self, is_validated: bool, is_exact: bool) -> Entry {
+        Entry { is_validated, is_exact, ..self }
+    }
+
+    /// Returns whether all members refuse an unknown field of the command, and a reply that would
+    /// change, at this point of the log.
+    pub(crate) fn is_exact(&self) -> bool {
+        self.is_exact
     }
 
     /// Returns whether all members ran `Replicated::command_validator` at this point of the log.

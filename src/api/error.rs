@@ -152,8 +152,7 @@ impl From<Infallible> for Error {
 /// use kontiki::{Config, RaftNode, RequestError};
 /// use serde_json::json;
 ///
-/// # let free = std::net::UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
-/// let node = RaftNode::new(Config::new([("a", free)])?, "a")?;
+/// let node = RaftNode::new(Config::local(["a"])?, "a")?;
 /// match node.client_request(json!(1)) {
 ///     Err(RequestError::NotStarted) => {} // nothing was sent anywhere
 ///     Err(RequestError::Busy { limit, .. }) => panic!("more than {limit} requests are pending"),
@@ -218,7 +217,8 @@ pub enum RequestError {
         reason: String,
     },
     /// The cluster refused the request. It was not committed. The same request is refused again,
-    /// unless the reason is removed.
+    /// unless the reason is removed. For example, another command has its
+    /// [request id](crate::Request::id).
     #[non_exhaustive]
     Refused {
         /// Why the request was refused.

@@ -60,7 +60,8 @@
 //! # Modules
 //!
 //! - `sessions`, `request_ids` and `clients` detect duplicates, and `value_cache` keeps the values
-//!   of their replies. `limits` contains their limits. `record_queue` stores the ids.
+//!   of their replies. `limits` contains their limits. `record_queue` stores the ids, and
+//!   `fingerprint` distinguishes a retry from another command with its id.
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
@@ -71,6 +72,7 @@
 mod clients;
 mod comparison;
 mod corrupt_snapshot;
+mod fingerprint;
 mod legacy;
 mod limits;
 mod machine_digest;
@@ -105,6 +107,7 @@ use crate::api::status::Liveness;
 use crate::threads::callback_guard::{Callback, CallbackMonitor};
 use crate::threads::program_log::{self, Fields};
 use crate::types::command_number::CommandNumber;
+use crate::types::encoding::content::without_mark;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::limit::Limit;
@@ -113,6 +116,7 @@ use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 use crate::types::operation::{Command, DigestReport, Operation};
 
 use self::clients::{Clients, NumberCheck};
+use self::fingerprint::Fingerprint;
 use self::request_ids::{HashedId, RequestIds};
 use self::sessions::{SeqCheck, Sessions};
 use self::tick_requests::TickRequests;
@@ -137,6 +141,8 @@ pub(crate) enum SessionOutcome {
         seq: u64,
         reply: RawReply,
     },
+    /// The command is never applied, because the other command in the entry `first` has its id.
+    IdInUse { session: Index, seq: u64, first: Index },
     /// The entry was not applied, because its predecessor is missing, its sequence number is too far
     /// above the floor, or its id may have been forgotten. A later entry with the same number may
     /// still be applied.
@@ -195,7 +201,7 @@ enum CommandKey<'a> {
 /// The result of checking the request id of a command.
 enum IdCheck<'a> {
     New(CommandKey<'a>),
-    /// A command with this id was applied.
+    /// A command with this id was applied. If it was another one, the value is `ID_IN_USE`.
     Replied(CachedReply),
     /// The id may have been forgotten. The node can repeat the command with a newer index.
     Late,
@@ -307,13 +313,19 @@ impl AgreedState {
         let (id, value) = (command.id_range.clone(), command.value_range.clone());
         let entry = Entry::from_parts(self.applied.0, self.term.0, payload, id, value);
         let entry = entry.with_program_version(self.program_version);
-        let entry = entry.with_validation(legacy::validates_commands(feature_level));
+        let is_validated = legacy::validates_commands(feature_level);
+        let entry = entry.with_checks(is_validated, legacy::decodes_exactly(feature_level));
         self.newest = Some(entry.with_feature_level(feature_level));
     }
 
     /// Decides by its request id whether the command in the current entry is applied.
     #[inline(always)]
-    fn check_id<'a>(&mut self, command: &Command<'a>, feature_level: u32) -> IdCheck<'a> {
+    fn check_id<'a>(
+        &mut self,
+        payload: &[u8],
+        command: &Command<'a>,
+        feature_level: u32,
+    ) -> IdCheck<'a> {
         let Some(id) = command.id else { return IdCheck::New(CommandKey::None) };
         if legacy::has_client_table(feature_level)
             && let Some(number) = CommandNumber::parse(id)
@@ -321,8 +333,13 @@ impl AgreedState {
             return self.check_number(id, number, command.since);
         }
         let id = self.ids.hash(id);
-        match self.ids.find(id) {
-            Some(cached) => IdCheck::Replied(cached),
+        let value = || without_mark(&payload[command.value_range.clone()]);
+        let differs = |first| first != Fingerprint::of(value());
+        match self.ids.find_record(id) {
+            Some(first) if first.fingerprint().is_some_and(differs) => {
+                IdCheck::Replied(CachedReply { value: ValueRef::ID_IN_USE, ..first.reply })
+            }
+            Some(first) => IdCheck::Replied(first.reply),
             None if command.since.is_some_and(|since| self.ids.is_late(since)) => IdCheck::Late,
             None => IdCheck::New(CommandKey::Id(id)),
         }
@@ -370,7 +387,10 @@ impl AgreedState {
         match key {
             CommandKey::None => {}
             CommandKey::Id(id) => {
-                self.ids.remember(id, cached, may_use_spare_room, &mut self.values)
+                let entry = self.newest.as_ref().expect("a command was applied");
+                let fingerprint = legacy::has_fingerprints(entry.feature_level())
+                    .then(|| Fingerprint::of(entry.bytes()));
+                self.ids.remember(id, cached, fingerprint, may_use_spare_room, &mut self.values)
             }
             CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),
         }
@@ -379,6 +399,16 @@ impl AgreedState {
 
     fn reply(&self, cached: CachedReply) -> RawReply {
         reply(cached.index.get(), cached.term, self.values.output(cached.value))
+    }
+
+    /// Returns the outcome of the command that has this reply in its session.
+    fn outcome(&self, session: Index, seq: u64, cached: CachedReply) -> SessionOutcome {
+        match cached.value {
+            ValueRef::ID_IN_USE => {
+                SessionOutcome::IdInUse { session, seq, first: Index(cached.index.get()) }
+            }
+            _ => SessionOutcome::Replied { session, seq, reply: self.reply(cached) },
+        }
     }
 }
 
@@ -792,14 +822,13 @@ impl ReplicatedState {
                 return;
             }
         }
-        let replied = |reply| SessionOutcome::Replied { session, seq, reply };
-        let key = match self.state.check_id(command, self.feature_level) {
+        let key = match self.state.check_id(payload, command, self.feature_level) {
             IdCheck::New(key) => key,
             IdCheck::Replied(cached) => {
                 self.state.values.hold(cached.value);
                 self.state.sessions.store_reply(slot, seq, cached);
                 if is_own {
-                    outcomes.push(replied(self.state.reply(cached)));
+                    outcomes.push(self.state.outcome(session, seq, cached));
                 }
                 return;
             }
@@ -822,7 +851,8 @@ impl ReplicatedState {
         let cached = self.state.cache_reply(key, may_use_spare_room, output.as_ref());
         self.state.sessions.store_reply(slot, seq, cached);
         if is_own {
-            outcomes.push(replied(reply(cached.index.get(), cached.term, output)));
+            let reply = reply(cached.index.get(), cached.term, output);
+            outcomes.push(SessionOutcome::Replied { session, seq, reply });
         }
     }
 
@@ -863,30 +893,29 @@ impl ReplicatedState {
         } else {
             // The state machine may have skipped the command before this start.
             let check = state_machine.command_check(Internal(())).filter(|_| !is_checked)?;
-            check(entry.bytes()).err()?
+            check(entry.bytes(), entry.is_exact()).err()?
         };
         drop(call);
         self.on_apply_error(&error, is_checked)
     }
 
     /// Skips the newest command if it cannot be decoded and no node has checked it, because it may
-    /// be garbage for all nodes. Any other error stops this node.
+    /// be garbage for all nodes. Any other error stops this node. No message quotes the command, which
+    /// may contain a password.
     #[cold]
     fn on_apply_error(&mut self, error: &BoxError, is_checked: bool) -> Option<Output> {
-        let entry = self.state.newest.as_ref().expect("a command is being applied");
-        let (index, excerpt) = (entry.index, entry.content().excerpt());
+        let index = self.state.applied.0;
         let Some(Undecodable(reason)) = error.downcast_ref() else {
             let callback = Callback::Apply;
-            self.failure =
-                Some(format!("{callback} failed at entry {index}, {excerpt}: {error:#}"));
+            self.failure = Some(format!("{callback} failed at entry {index}: {error:#}"));
             return None;
         };
         self.codec_failures += 1;
         if is_checked {
             let kind = self.state_machine.as_deref().map(kind_of).unwrap_or_default();
             self.failure = Some(format!(
-                "this version of the program cannot decode the command at entry {index}, \
-                 {excerpt}: {reason}. Its state machine ({kind}) is of another kind or version \
+                "this version of the program cannot decode the command at entry {index}: \
+                 {reason}. Its state machine ({kind}) is of another kind or version \
                  than that of the node that accepted the command. The log is kept. Start the node \
                  with a version that can decode this command"
             ));
@@ -896,8 +925,8 @@ impl ReplicatedState {
             Level::Warn,
             &self.node_name,
             format_args!(
-                "skipped an entry, because this version of the program cannot decode the command: \
-                 {reason}: {excerpt}"
+                "skipped entry {index}, because this version of the program cannot decode its \
+                 command: {reason}"
             ),
             Fields { index: Some(index), ..Fields::default() },
         );
@@ -1060,8 +1089,7 @@ impl ReplicatedState {
         };
         self.report_opened(session, outcomes);
         for (seq, cached) in self.state.sessions.replies(session) {
-            let reply = self.state.reply(cached);
-            outcomes.push(SessionOutcome::Replied { session, seq, reply });
+            outcomes.push(self.state.outcome(session, seq, cached));
         }
     }
 }

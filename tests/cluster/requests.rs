@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::common;
 use crate::common::single::start_node;
 use crate::common::{ClusterBuilder, ask, ms, request_error, until, until_some, wait_reply};
-use kontiki::{Config, Pending, RaftNode, Request, RequestError};
+use kontiki::{Pending, RaftNode, Request, RequestError};
 use serde_json::{Value, json};
 
 // ---------------------------------------------------------------- requests
@@ -173,8 +173,10 @@ fn request_id_is_committed_once() {
     let first = ask(cluster.node(0), request(1));
     assert_eq!(first.value, json!(1));
     for node_index in [0, 1, 2] {
+        assert_eq!(ask(cluster.node(node_index), request(1)), first);
         // A different value with the same id is not committed either.
-        assert_eq!(ask(cluster.node(node_index), request(node_index as u64)), first);
+        let error = request_error(cluster.node(node_index), request(2));
+        assert!(matches!(error, RequestError::Refused { .. }), "{error}");
         assert_eq!(ask(cluster.node(node_index), Request::lookup("order-17")), first);
         let error = request_error(cluster.node(node_index), Request::lookup("order-18"));
         assert!(
@@ -196,7 +198,7 @@ fn request_id_is_committed_once() {
     assert!(replies.iter().all(|reply| *reply == replies[0]), "{replies:?}");
     cluster.node(1).stop();
     cluster.node(1).start().expect("the node restarts");
-    assert_eq!(ask(cluster.node(1), request(9)), first);
+    assert_eq!(ask(cluster.node(1), request(1)), first);
     for node_index in 0..3 {
         let expected = json!({"values": 2, "twice": [], "entries": 2});
         assert_eq!(ask(cluster.node(node_index), Request::query(&())).value, expected);
@@ -242,7 +244,8 @@ fn cluster_works_over_ipv6() {
     if (0..3).any(|n| UdpSocket::bind(here(first + n)).is_err()) {
         return;
     }
-    let config = Config::new((0..3).map(|n| (format!("node{n}"), here(first + n))));
+    let config =
+        crate::common::memory_config((0..3).map(|n| (format!("node{n}"), here(first + n))));
     let config = config.expect("valid config");
     let nodes: Vec<RaftNode> = config.names().map(|name| start_node(&config, name)).collect();
     for (n, node) in nodes.iter().enumerate() {

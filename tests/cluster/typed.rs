@@ -230,8 +230,10 @@ fn commands_and_replies_can_have_their_own_format() {
     node.stop();
     node.start().expect("the node restarts");
     // The reply was restored from a snapshot or computed again.
-    let reply = blobs.command_once("a", Blob(b"twice".to_vec())).wait().expect("committed");
+    let reply = blobs.command_once("a", Blob(b"once".to_vec())).wait().expect("committed");
     assert_eq!(reply, Blob(b"ecno".to_vec()));
+    let error = blobs.command_once("a", Blob(b"twice".to_vec())).wait().unwrap_err();
+    assert!(matches!(error, RequestError::Refused { .. }), "{error}");
     assert_eq!(blobs.query(|blobs| blobs.0.len()).wait().expect("an answer"), 21);
 }
 
@@ -385,8 +387,8 @@ fn a_reply_can_be_an_empty_tuple_variant() {
     assert_eq!(Client::<Done>::new(&node).command(()).wait(), Ok(Done::Done()));
 }
 
-/// An error in `apply` stops the node. The message contains the entry, so that the cause can be
-/// found.
+/// An error in `apply` stops the node. The message names the entry, but omits the command, which may
+/// contain a password.
 #[test]
 fn error_of_apply_stops_the_node_and_names_the_entry() {
     let node = single(|config| config.state_machine(|_| Blobs::default()));
@@ -398,9 +400,10 @@ fn error_of_apply_stops_the_node_and_names_the_entry() {
         matches!(request_error(&node, 1), RequestError::Failed { .. })
     });
     let text = request_error(&node, 1).to_string();
-    for part in ["StateMachine::apply failed at entry", r#"b"disk full""#, "no space left"] {
+    for part in ["StateMachine::apply failed at entry", "no space left"] {
         assert!(text.contains(part), "{text}");
     }
+    assert!(!text.contains("disk full"), "{text}");
 }
 
 #[test]

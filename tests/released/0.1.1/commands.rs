@@ -156,7 +156,7 @@ fn requests_and_copies() {
     for site in sites() {
         let nodes = site.init(&["a"]);
         assert_eq!(site.run("command -2 --id first", 0), "-2\n");
-        assert_eq!(site.run("command 9 --id first", 0), "-2\n");
+        assert_eq!(site.run("command -2 --id first", 0), "-2\n");
         assert_eq!(site.with_input("command -", "7"), "5\n");
         site.run("command \"text\"", 1);
         assert_eq!(site.run("lookup first", 0), "-2\n");
