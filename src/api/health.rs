@@ -80,8 +80,9 @@ pub enum Health {
         /// The error of the state machine.
         reason: String,
     },
-    /// Nodes that should belong to the cluster of this node belong to another one. Both clusters may
-    /// accept commands. The node logs a warning with the remedy.
+    /// Nodes that should belong to the cluster of this node belong to another one, and this cluster
+    /// is not clearly the real one. The node refuses commands and linearizable queries. See
+    /// [`guide::troubleshooting`](crate::guide::troubleshooting#two-clusters).
     #[non_exhaustive]
     Split {
         /// Names of the nodes of the other cluster.

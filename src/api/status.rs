@@ -141,8 +141,11 @@ pub(crate) struct StatusDetails {
     pub(crate) different_states: usize,
     /// Why the state machine could not create the last snapshot.
     pub(crate) snapshot_failure: Option<String>,
-    /// Names of the nodes that should belong to this cluster, but belong to another one.
+    /// Names of the nodes of another cluster, because of which this node refuses requests.
     pub(crate) split_from: Vec<String>,
+    /// Whether the node sees another cluster, even if it still serves. Only for `Pong::is_split`.
+    #[serde(skip)]
+    pub(crate) sees_split: bool,
     /// Heartbeat interval of the leader, or of this node if that is longer.
     #[serde(rename = "heartbeat_seconds", with = "heartbeat")]
     pub(crate) heartbeat: Duration,
@@ -181,6 +184,12 @@ impl Status {
             pending_requests: 0,
             details: StatusDetails::default(),
         }
+    }
+
+    /// Returns the number of members whose states differed in the last
+    /// [comparison](crate::guide::state_machines#comparing-the-states). The log names them.
+    pub fn different_states(&self) -> usize {
+        self.details.different_states
     }
 
     /// Returns whether this node is a voter, according to the committed configuration.

@@ -46,7 +46,6 @@ pub struct ClusterConfig {
     /// Whether this node sends the membership to unknown nodes. Then they must have the secret, or
     /// be on this host.
     pub answers_strangers: bool,
-    pub has_secret: bool,
     pub accepts_joins: bool,
     /// Time after which the leader removes a worker that is down, in microseconds.
     pub remove_after_us: Option<u64>,

@@ -37,7 +37,7 @@
 //! | `stalls` | whether the disk or the state machine hangs |
 //! | `handover` | when a leader gives up its role, and to which voter. It uses `priority` |
 //! | `lost_log` | what happens to a follower that has lost entries, and whether a violation is real |
-//! | `splits` | whether nodes that belong together are in different clusters |
+//! | `splits` | whether nodes that belong together are in different clusters, and which one serves |
 //! | `machines` | what nodes with and without a state machine may do together |
 //! | `diagnostics` | the warnings about elections and the config file |
 //!
@@ -110,6 +110,7 @@ pub use self::config::{BacklogLimit, ClusterConfig, CommandDecoder};
 pub use self::diagnostics::failure::{Failure, InputError, ObsoleteLog};
 pub use self::peers::handshake::Sender;
 pub use self::peers::hints::summarize_lost_log;
+pub use self::splits::Service;
 
 /// One node of a cluster, without I/O. All inputs of its [`Raft`] state pass through this type.
 #[derive(Debug)]
@@ -145,7 +146,7 @@ impl Cluster {
     ) -> Cluster {
         let me = NodeInstance { node_id: persisted.node_id, boot_id };
         let raft = Raft::new(config.raft.clone(), me, persisted, Generators::new(seed), now);
-        let cx = Context::new(config, raft, now);
+        let mut cx = Context::new(config, raft, now);
         let mut cluster = Cluster {
             handshake: Handshake::default(),
             bootstrap: Bootstrap::new(now),
@@ -158,7 +159,7 @@ impl Cluster {
             stalls: Stalls::new(now),
             handover: Handover::default(),
             lost_log: LostLog::default(),
-            splits: Splits::new(cx.config.raft.election_timeout_us.1),
+            splits: Splits::new(&mut cx, now),
             diagnostics: Diagnostics::new(now),
             is_processing_events: false,
             cx,
@@ -235,6 +236,7 @@ impl Cluster {
             report_at,
             self.members.deadline(cx),
             self.detector.deadline(),
+            self.splits.deadline(),
             cx.peers.deadline(challenge_policy(cx, self.stalls.resumed_at())),
         ];
         deadlines.into_iter().flatten().fold(Time(u64::MAX), Time::min)
@@ -483,6 +485,12 @@ impl Cluster {
         let Envelope { cluster, from, to, message } = envelope;
         let (cx, node_id) = (&mut self.cx, from.node_id);
         match message {
+            // The sender may not know of the split, because its config file names other nodes.
+            Message::Propose(_) | Message::Raft(RaftMessage::ReadIndex(_))
+                if *self.splits.service() != Service::Open =>
+            {
+                return Err(StepError::Full.into());
+            }
             Message::Raft(m) => {
                 self.on_raft_message(from, m, now)?;
                 self.detector.send_tags(&mut self.cx, now);
@@ -495,6 +503,7 @@ impl Cluster {
             Message::Hello(mut m) => {
                 m.wants_join |= may_return(cx, node_id, &m);
                 self.on_hello(cluster, from, to, &m, now)?;
+                self.splits.update(&mut self.cx, now);
             }
             Message::Bootstrapped(m) => {
                 if let Some(join) = on_bootstrapped(cx, cluster, m)? {
@@ -792,6 +801,7 @@ impl Cluster {
         self.process_events(now);
         let (cx, resumed_at) = (&mut self.cx, self.stalls.resumed_at());
         challenge_peers(cx, resumed_at, now);
+        self.splits.update(cx, now);
         self.diagnostics.report_lost_voters(cx, resumed_at, now);
         if cx.raft.hard_state().cluster.is_none() {
             self.bootstrap.report_bootstrap_wait(cx, now);

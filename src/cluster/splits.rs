@@ -1,22 +1,30 @@
-//! Detects that nodes which should form one cluster belong to different ones. Both clusters may
-//! accept commands, so a node that detects this is not ready.
+//! Detects that nodes which should form one cluster belong to different ones. Both clusters could
+//! grant the same lock, so a node serves no clients unless its cluster is clearly the real one.
 //!
 //! | sign | typical cause | result |
 //! |---|---|---|
-//! | A voter in the config file answers from another cluster | a backup was restored twice | not ready |
-//! | An unknown node of another cluster keeps sending messages | this node lost its log, and its file names no other voter | not ready |
-//! | A member is silent, and its file may name no other voter | the same, as seen by the first cluster | the leader warns |
+//! | A voter in the config file answers from another cluster | a backup was restored twice | refuses, unless its own cluster outnumbers the other voters in the file |
+//! | An unknown leader counts this node among its voters | this node lost its log, and its file names no other voter | refuses, if its own cluster has a single voter |
+//! | An unknown node of another cluster keeps sending messages | a leftover node | warns |
+//! | A member is silent, and its file may name no other voter | a lost log, as seen by the first cluster | the leader warns |
 //!
-//! An unknown node cannot be verified and gets no answer, so the first cluster sees only silence.
-//! Its messages count only if it has led since its start, or if this cluster has a single voter. So
-//! a leftover node that cannot be elected does not affect a cluster with several voters.
+//! A single unknown node stops no cluster: it cannot be elected alone if this node is one of its
+//! voters. An unknown node cannot be verified and gets no answer, so the first cluster sees only
+//! silence. Its messages count only if it has led since its start, or if this cluster has a single
+//! voter.
+//!
+//! A node that would refuse because of one foreign voter also waits after its start, until the other
+//! voters in its file have answered or `START_WAIT_US` has passed. So a restored node serves alone,
+//! but not before it has heard of a second one that already runs.
 //!
 //! Clusters with different names ignore each other. Only a `Hello` contains the name, so a node with
 //! a cluster name counts no other message. With a secret, a node can open no other one. So a leader
-//! with either keeps sending `Hello` messages to each silent voter, and any leader does so to a silent
-//! member whose file names other voters.
+//! keeps sending `Hello` messages to each silent voter, and to a silent member whose file names other
+//! voters.
 //!
-//! A sign expires when it is not repeated, so the node is ready again soon after the cause is gone.
+//! A sign expires when it is not repeated, so the node serves again soon after the cause is gone.
+
+use std::fmt;
 
 use crate::raft::leader::Leader;
 use crate::raft::message::RaftMessage;
@@ -24,7 +32,7 @@ use crate::types::ids::{NodeId, Term, Time};
 use crate::types::membership::Membership;
 
 use super::context::{Context, Memberships};
-use super::peers::PeerTable;
+use super::peers::{Peer, PeerTable};
 use super::wire::message::{Envelope, Message};
 
 /// Minimum time after which a sign expires, in microseconds. It spans several challenges.
@@ -34,10 +42,42 @@ const MIN_EXPIRY_US: u64 = 5_000_000;
 const MIN_STRANGER_US: u64 = 250_000;
 /// Minimum silence of a member after which the leader warns, in microseconds.
 const MIN_SILENCE_US: u64 = 3_000_000;
+/// Minimum time for which a node waits for the voters outside of its cluster after its start, in
+/// microseconds. It spans several challenges.
+const START_WAIT_US: u64 = 2_000_000;
 
-/// The signs of another cluster that the peer table does not contain.
+/// Whether this node passes on the commands and queries of clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Service {
+    /// They wait, at most until this time, because another cluster may not have answered yet.
+    Delayed(Time),
+    Open,
+    Refused(Split),
+}
+
+/// The reason why a node refuses commands and queries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Split {
+    /// The names of the nodes of the other cluster.
+    pub others: Vec<String>,
+}
+
+impl fmt::Display for Split {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the cluster is split: another cluster contains {}. Keep one cluster: stop the nodes \
+             of the other one, start them with empty directories and a config file that names all \
+             nodes, and add them with `kontiki add`",
+            self.others.join(", ")
+        )
+    }
+}
+
+/// The signs of another cluster that the peer table does not contain, and the decision.
 #[derive(Clone, Debug)]
 pub struct Splits {
+    service: Service,
     expiry_us: u64,
     silence_us: u64,
     stranger: Option<Stranger>,
@@ -52,6 +92,8 @@ struct Stranger {
     name: String,
     first_at: Time,
     last_at: Time,
+    /// When a sender last counted this node among its voters.
+    claimed_at: Option<Time>,
 }
 
 impl Stranger {
@@ -61,24 +103,76 @@ impl Stranger {
 }
 
 impl Splits {
-    /// `election_timeout_us` is the longest election timeout.
-    pub fn new(election_timeout_us: u64) -> Splits {
-        Splits {
+    pub fn new(cx: &mut Context, now: Time) -> Splits {
+        let election_timeout_us = cx.config.raft.election_timeout_us.1;
+        let mut splits = Splits {
+            service: Service::Delayed(now.plus(START_WAIT_US.max(election_timeout_us))),
             expiry_us: MIN_EXPIRY_US.max(election_timeout_us),
             silence_us: MIN_SILENCE_US.max(election_timeout_us),
             stranger: None,
             silent: Vec::new(),
-        }
+        };
+        splits.update(cx, now);
+        splits
     }
 
-    /// Returns the names of the nodes of another cluster that make this node unready.
-    pub fn others(&self, peers: &PeerTable, now: Time) -> Vec<String> {
+    pub fn service(&self) -> &Service {
+        &self.service
+    }
+
+    /// Returns whether there is a sign of another cluster, even if this node still serves.
+    pub fn has_sign(&self, peers: &PeerTable, now: Time) -> bool {
+        let voters = peers.peers().iter().filter_map(Peer::foreign_voter_at);
+        let stranger = self.stranger.iter().filter(|it| it.is_persistent());
+        voters.chain(stranger.map(|it| it.last_at)).any(|at| now.since(at) < self.expiry_us)
+    }
+
+    /// Returns when to call `update` next. The signs expire at one of the next heartbeats.
+    pub fn deadline(&self) -> Option<Time> {
+        if let Service::Delayed(until) = self.service { Some(until) } else { None }
+    }
+
+    /// Decides again whether this node serves clients. Warns when it starts to refuse them.
+    pub fn update(&mut self, cx: &mut Context, now: Time) {
+        let service = cx.members().map_or(Service::Open, |it| self.decide(cx, it, now));
+        if let Service::Refused(split) = &service
+            && !matches!(self.service, Service::Refused(_))
+        {
+            cx.warn(format!("refuses commands and queries, because {split}"));
+        }
+        self.service = service;
+    }
+
+    fn decide(&self, cx: &Context, members: &Membership, now: Time) -> Service {
         let is_recent = |at: Time| now.since(at) < self.expiry_us;
-        let mut names = peers.names(|peer| peer.foreign_voter_at().is_some_and(is_recent));
-        let stranger =
-            self.stranger.iter().filter(|it| it.is_persistent() && is_recent(it.last_at));
-        names.extend(stranger.map(|stranger| stranger.name.clone()));
-        names
+        if let Some(stranger) = &self.stranger
+            && stranger.is_persistent()
+            && stranger.claimed_at.is_some_and(is_recent)
+            && members.voters().count() == 1
+        {
+            return Service::Refused(Split { others: vec![stranger.name.clone()] });
+        }
+        let is_foreign = |peer: &Peer| peer.foreign_voter_at().is_some_and(is_recent);
+        let delayed_until = self.deadline().filter(|until| now < *until);
+        if delayed_until.is_none() && !cx.peers.peers().iter().any(is_foreign) {
+            return Service::Open;
+        }
+        // An operator has separated a former member from this cluster on purpose.
+        let is_outside = |peer: &&Peer| match members.named(&peer.node.name) {
+            Some(_) => is_foreign(peer),
+            None => peer.node.voter && members.removed.iter().all(|it| it.name != peer.node.name),
+        };
+        let outside = Vec::from_iter(cx.peers.peers().iter().filter(is_outside));
+        let foreign = outside.iter().filter(|peer| is_foreign(peer));
+        let others = Vec::from_iter(foreign.map(|peer| peer.node.name.clone()));
+        if is_clearly_real(cx, members, &others, outside.len()) {
+            Service::Open
+        } else if !others.is_empty() {
+            Service::Refused(Split { others })
+        } else {
+            let is_unheard = outside.iter().any(|peer| peer.verified.is_none());
+            delayed_until.filter(|_| is_unheard).map_or(Service::Open, Service::Delayed)
+        }
     }
 
     /// Warns if a message shows that an unknown node belongs to another cluster.
@@ -125,18 +219,26 @@ impl Splits {
             return None;
         }
         self.stranger.take_if(|it| now.since(it.last_at) >= self.expiry_us);
-        let first = || Stranger { name: from.node_id.to_string(), first_at: now, last_at: now };
+        let first = || Stranger {
+            name: from.node_id.to_string(),
+            first_at: now,
+            last_at: now,
+            claimed_at: None,
+        };
         let stranger = self.stranger.get_or_insert_with(first);
         if let Some(name) = name {
             stranger.name = name.escape_debug().to_string();
         }
         let was_reported = stranger.is_persistent();
         stranger.last_at = now;
+        if matches!(message, Message::Hello(hello) if hello.leads_recipient) {
+            stranger.claimed_at = Some(now);
+        }
         let name = &stranger.name;
         (stranger.is_persistent() && !was_reported).then(|| {
             format!(
-                "is not ready, because it receives messages from another cluster, {cluster} (node \
-                 {name}). If this node is a member there and has lost its log, it has created a \
+                "receives messages from another cluster, {cluster} (node {name}). If this node is \
+                 a member there and has lost its log, it has created a \
                  second cluster: stop it, add the other members to its config file, and start it \
                  with an empty directory. This discards the commands that it has accepted since. \
                  Otherwise stop the other cluster, or remove this node from its members and \
@@ -175,6 +277,18 @@ impl Splits {
              To prevent this, name all members in its file, or set \"bootstrap\": \"never\""
         ))
     }
+}
+
+/// Returns whether this cluster outnumbers the voters of the config file that are `outside` of it,
+/// and the `foreign` ones among them are no majority of the file. Voters that were added later count,
+/// too, because the file may be outdated.
+fn is_clearly_real(cx: &Context, members: &Membership, foreign: &[String], outside: usize) -> bool {
+    let in_file = || cx.config.others.iter().chain([&cx.config.own]).filter(|node| node.voter);
+    let own = members.members.iter().filter(|member| {
+        let is_voter = member.is_voter() || in_file().any(|node| node.name == member.name);
+        is_voter && !foreign.contains(&member.name)
+    });
+    own.count() > outside && 2 * foreign.len() <= in_file().count()
 }
 
 /// Returns whether a message may count as one of a cluster with the name in this node's config.

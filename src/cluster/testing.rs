@@ -21,7 +21,6 @@ impl ClusterConfig {
             may_bootstrap: true,
             has_machine: false,
             machine_kind: None,
-            has_secret: false,
             decoder: None,
             priority: crate::types::membership::DEFAULT_PRIORITY,
             tags: Default::default(),

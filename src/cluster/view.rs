@@ -11,7 +11,6 @@ use crate::types::liveness::LivenessTable;
 use crate::types::membership::Membership;
 use crate::types::snapshot::SnapshotMeta;
 
-use super::Cluster;
 use super::bootstrap::bootstrap_wait;
 use super::context::Memberships;
 use super::detector::expected_heartbeat_us;
@@ -19,6 +18,7 @@ use super::diagnostics::failure::{Failure, ObsoleteLog};
 use super::diagnostics::majority_lost;
 use super::diagnostics::trace::BootstrapWait;
 use super::peers::Peer;
+use super::{Cluster, Service};
 
 impl Cluster {
     /// Returns the state of the algorithm.
@@ -117,10 +117,20 @@ impl Cluster {
         self.cx.raft.record(write)
     }
 
-    /// Returns the names of the nodes that should belong to this cluster, but belong to another
-    /// one.
-    pub fn split_from(&self, now: Time) -> Vec<String> {
-        self.splits.others(&self.cx.peers, now)
+    /// Returns whether this node passes on the commands and queries of clients.
+    pub fn service(&self) -> &Service {
+        self.splits.service()
+    }
+
+    /// Returns the names of the nodes of another cluster, if this node refuses clients because of
+    /// them.
+    pub fn split_from(&self) -> &[String] {
+        if let Service::Refused(split) = self.service() { &split.others } else { &[] }
+    }
+
+    /// Returns whether this node sees another cluster, even if it still serves clients.
+    pub fn sees_split(&self, now: Time) -> bool {
+        self.splits.has_sign(&self.cx.peers, now)
     }
 
     /// Returns whether this node is receiving or storing this snapshot.

@@ -83,7 +83,6 @@ impl EngineConfig {
                 tags: node.tags.clone(),
                 is_worker: config.is_worker(name),
                 answers_strangers: config.is_private(),
-                has_secret: secrets.is_some(),
                 accepts_joins: settings.accept_joins,
                 remove_after_us: settings.remove_after_us,
                 unapplied: BacklogLimit::DEFAULT,

@@ -131,10 +131,15 @@ impl<'a> EngineStatus<'a> {
         self.cluster.bootstrap_wait(now)
     }
 
-    /// Returns the names of the nodes that should belong to this cluster, but belong to another
-    /// one.
-    pub(crate) fn split_from(self, now: Time) -> Vec<String> {
-        self.cluster.split_from(now)
+    /// Returns the names of the nodes of another cluster, if this node refuses clients because of
+    /// them.
+    pub(crate) fn split_from(self) -> &'a [String] {
+        self.cluster.split_from()
+    }
+
+    /// Returns whether this node sees another cluster, even if it still serves clients.
+    pub(crate) fn sees_split(self, now: Time) -> bool {
+        self.cluster.sees_split(now)
     }
 
     /// Returns why this node cannot continue with its log, if this is the case.

@@ -214,7 +214,7 @@ pub(crate) struct Pong {
     pub(crate) feature_level: u32,
     /// `None` if the node belongs to no cluster yet.
     pub(crate) cluster: Option<ClusterId>,
-    /// Whether the node reports `Health::Split`.
+    /// Whether the node sees another cluster, even if it still serves.
     pub(crate) is_split: bool,
     /// Whether its log shows that the cluster was created from a backup.
     pub(crate) is_restored: bool,

@@ -128,7 +128,8 @@ impl<'a> StatusPublisher<'a> {
         let wait = view.bootstrap_wait(now);
         status.details.needs_operator = wait.as_ref().is_some_and(|wait| wait.needs_operator());
         status.waiting_for = wait.map_or_else(Vec::new, |wait| wait.names());
-        status.details.split_from = view.split_from(now);
+        status.details.split_from = view.split_from().to_vec();
+        status.details.sees_split = view.sees_split(now);
         publish_contacts(view, &mut published, now, moment);
         drop(published);
         self.record_datagrams(engine.counts());

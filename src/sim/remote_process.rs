@@ -212,7 +212,7 @@ impl Host for SimHost<'_> {
             feature_level: status.versions().map_or(0, |versions| versions.features),
             cluster: status.cluster_id(),
             is_restored: false,
-            is_split: !status.split_from(self.time).is_empty(),
+            is_split: status.sees_split(self.time),
             name: self.name.to_string(),
         }
     }

@@ -66,7 +66,7 @@ fn a_connected_client_stays_with_its_cluster_even_while_it_has_no_leader() {
     for number in [1, 2, 4] {
         assert_eq!(ask(cluster.node(1), Request::query(&number)).value, 1);
     }
-    assert_eq!(state(cluster.node(0))["entries"], 0);
+    assert_eq!(ask(cluster.node(0), Request::local(&json!(null))).value["entries"], 0);
 }
 
 /// Pitfall: second-cluster.
@@ -84,7 +84,7 @@ fn a_client_that_reaches_only_the_node_with_the_split_gets_an_error_that_names_i
             other => panic!("{other:?}"),
         }
     });
-    assert_eq!(state(cluster.node(0))["entries"], 0);
+    assert_eq!(ask(cluster.node(0), Request::local(&json!(null))).value["entries"], 0);
 }
 
 /// Restores a backup on the first node, and adds this number of further nodes, while a client holds

@@ -4,14 +4,16 @@
 
 use std::fs;
 
-use kontiki::{Config, Health, Request, Role, export};
+use kontiki::shared::{Shared, SharedClient};
+use kontiki::{Config, Health, Remote, Request, Role, export};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::forge::SECRET;
 use crate::common::machine::Tally;
 use crate::common::{
-    Cluster, ClusterBuilder, ask, ms, rejection_reason, request_error, state, until, until_some,
+    Cluster, ClusterBuilder, TIMEOUT, ask, ms, rejection_reason, request_error, state, until,
+    until_some,
 };
 
 /// Starts to capture the log, and returns a builder for nodes whose names start with `prefix`.
@@ -93,6 +95,91 @@ fn a_backup_that_is_restored_on_all_nodes_makes_them_unready() {
     assert_eq!(ask(cluster.node(2), Request::query("before")).value, json!(1));
 }
 
+/// Returns three stopped nodes with the shared structures. Each one has restored a backup.
+fn restored_on_each_node(prefix: &str) -> Cluster {
+    let machine = |config: Config| config.state_machine(|_| Shared::default());
+    let mut cluster = voters(3, prefix).durable().configure(machine).start();
+    member(&cluster, 0).counter("before").add(1).wait().expect("a value");
+    let index = cluster.status_of(0).applied_index;
+    cluster.wait_entry(0..3, index);
+    (0..3).for_each(|node_index| cluster.drop_node(node_index));
+    (0..3).for_each(|node_index| restore_own_export(&cluster, node_index));
+    cluster
+}
+
+fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
+    SharedClient::new(cluster.node(node_index)).within(TIMEOUT)
+}
+
+/// Returns a client that knows only this node.
+fn remote(cluster: &Cluster, node_index: usize) -> Remote {
+    let node = (&cluster.names[node_index], cluster.addresses[node_index]);
+    Remote::connect(Config::new([node]).expect("a valid node")).expect("a client")
+}
+
+#[track_caller]
+fn assert_names_remedy(error: impl ToString) {
+    let text = error.to_string();
+    assert!(text.contains("is split") && text.contains("kontiki add"), "{text}");
+}
+
+/// Pitfall: second-cluster.
+#[test]
+fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {
+    let mut cluster = restored_on_each_node("together");
+    // Each node gets its request before the next one runs.
+    let claims = [0, 1, 2].map(|node_index| {
+        cluster.restart(node_index);
+        let lock = member(&cluster, node_index).lock("lock");
+        let claim = std::thread::spawn(move || lock.acquire().wait().err());
+        until("a leader", || cluster.status_of(node_index).role == Role::Leader);
+        claim
+    });
+    for (node_index, claim) in claims.into_iter().enumerate() {
+        assert_names_remedy(claim.join().expect("no panic").expect("no lock"));
+        assert_names_remedy(request_error(cluster.node(node_index), Request::query(&json!(1))));
+    }
+    let remote = remote(&cluster, 0);
+    let claim = SharedClient::remote(&remote).lock("lock").try_acquire().wait();
+    assert_names_remedy(claim.err().expect("no lock"));
+    remote.backup(cluster.folder(0).with_extension("backup"), |_, _| {}).expect("a backup");
+
+    // Two of three voters are enough, although the third one still runs.
+    restart_empty(&mut cluster, 1);
+    remote.client_request(cluster.add_request(1)).and_then(|it| it.wait()).expect("added");
+    wait_ready(&cluster, 0..2);
+    assert!(member(&cluster, 1).lock("lock").acquire().wait().is_ok());
+    assert_names_remedy(member(&cluster, 2).lock("lock").acquire().wait().err().expect("no lock"));
+}
+
+/// Pitfall: second-cluster.
+#[test]
+fn a_restored_node_serves_alone_and_loses_its_locks_when_a_second_one_starts() {
+    let mut cluster = restored_on_each_node("later");
+    cluster.restart(0);
+    // The config of the worker names only this node, so the worker sees no split.
+    let worker = cluster.new_member();
+    cluster.drop_node(worker);
+    let (name, address) = (cluster.names[worker].clone(), cluster.addresses[worker]);
+    let learner = json!({"ip": address.ip(), "port": address.port(), "role": "learner"});
+    let nodes = json!({"later0": cluster.addresses[0], &name: learner});
+    set_keys(&mut cluster, worker, json!({ "nodes": nodes }));
+    cluster.restart(worker);
+    ask(cluster.node(0), Request::add_learner(name, cluster.address_of(worker)));
+    let clients =
+        [member(&cluster, 0), member(&cluster, worker), SharedClient::remote(&remote(&cluster, 0))];
+    let names = ["member", "worker", "remote"];
+    let guards = [0, 1, 2].map(|it| clients[it].lock(names[it]).acquire().wait().expect("a lock"));
+
+    cluster.restart(1);
+    assert_names_remedy(
+        member(&cluster, 1).lock("member").acquire().wait().err().expect("no lock"),
+    );
+    for (guard, name) in guards.iter().zip(names) {
+        until(&format!("the loss of the lock {name}"), || !guard.is_held());
+    }
+}
+
 /// Returns a cluster that has grown from one node, whose config still names only itself.
 fn grown_cluster(prefix: &str, keys: Value) -> Cluster {
     let mut cluster = voters(1, prefix).keys(keys).durable().tally().start();
@@ -115,6 +202,7 @@ fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
         until("the split", || split_from(&cluster, 0).is_some());
         let text = warning(&cluster, 0, "receives messages from another cluster");
         assert!(text.contains("config file") && text.contains("empty directory"), "{text}");
+        assert_names_remedy(request_error(cluster.node(0), json!("lost")));
         let leader = cluster.wait_leader_among(1..3);
         let text = warning(&cluster, leader, "second cluster");
         assert!(text.contains(&format!("{prefix}0 does not answer")), "{text}");
@@ -132,15 +220,16 @@ fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
 
 /// The operator wants two clusters, and follows the other advice.
 #[test]
-fn a_split_is_noticed_with_a_secret_although_the_file_has_changed() {
-    let keys = json!({"secret": crate::common::forge::SECRET});
-    let mut cluster = voters(3, "changed").keys(keys).durable().start();
-    let follower = (cluster.wait_leader() + 1) % 3;
-    cluster.commit_everywhere(follower, json!(1));
-    let nodes = json!({&cluster.names[follower]: cluster.addresses[follower].to_string()});
-    set_keys(&mut cluster, follower, json!({ "nodes": nodes }));
-    restart_empty(&mut cluster, follower);
-    until_some("the split", || split_from(&cluster, follower));
+fn a_split_is_noticed_although_the_file_has_changed() {
+    for (prefix, keys) in [("changed", json!({})), ("sealedchanged", json!({ "secret": SECRET }))] {
+        let mut cluster = voters(3, prefix).keys(keys).durable().start();
+        let follower = (cluster.wait_leader() + 1) % 3;
+        cluster.commit_everywhere(follower, json!(1));
+        let nodes = json!({&cluster.names[follower]: cluster.addresses[follower].to_string()});
+        set_keys(&mut cluster, follower, json!({ "nodes": nodes }));
+        restart_empty(&mut cluster, follower);
+        until_some("the split", || split_from(&cluster, follower));
+    }
 }
 
 #[test]
@@ -254,12 +343,26 @@ fn a_member_of_the_old_cluster_with_a_newer_program_stops_no_node() {
     cluster.restart(0);
     ask(cluster.node(0), cluster.add_request(1));
     for node_index in [0, 1] {
-        until("the split", || split_from(&cluster, node_index) == Some(vec!["leftover2".into()]));
         warning(&cluster, node_index, "leftover2 is ignored, because it belongs to another");
     }
-
-    cluster.drop_node(2);
     wait_ready(&cluster, 0..2);
+    ask(cluster.node(1), json!("after"));
+    until("the split", || split_from(&cluster, 2).is_some());
+}
+
+/// The stray node leads a cluster of its own, and its config file names the other node.
+#[test]
+fn a_stray_leader_does_not_stop_a_cluster_of_one_voter() {
+    let mut cluster = voters(2, "stray").durable().tally().start();
+    cluster.commit_everywhere(0, json!("before"));
+    (0..2).for_each(|node_index| cluster.drop_node(node_index));
+    (0..2).for_each(|node_index| restore_own_export(&cluster, node_index));
+    let keys = json!({"nodes": {"stray0": cluster.addresses[0].to_string()}});
+    set_keys(&mut cluster, 0, keys);
+    (0..2).for_each(|node_index| cluster.restart(node_index));
+    warning(&cluster, 0, "receives messages from another cluster");
+    ask(cluster.node(0), json!("after"));
+    wait_ready(&cluster, [0]);
 }
 
 // ---------------------------------------------------------------- state machines

@@ -8,7 +8,7 @@ use kontiki::shared::Shared;
 use serde_json::{Value, json};
 
 use crate::common::temp_dir::TempDir;
-use crate::common::{Cluster, ClusterBuilder, address, port, until};
+use crate::common::{Cluster, ClusterBuilder, address, port, until, until_some};
 use crate::{assert_contains, finish, kontiki, run_in};
 
 /// A cluster with a name and a secret, and a folder that has the secret, but no config.
@@ -87,6 +87,7 @@ fn statuses_and_membership_changes_use_the_real_names() {
         .find_map(Result::ok)
         .expect("JSON");
     assert!(status.as_object().expect("a map").keys().eq(&site.cluster.names), "{status}");
+    assert_contains(&site.run("compare", 1), "unchecked: node0");
     site.run("remove node0 --yes", 0);
 }
 
@@ -108,10 +109,10 @@ fn a_split_is_one_warning_that_changes_neither_the_output_nor_the_exit_code() {
     fs::rename(&folder, &old).expect("a directory");
     kontiki::export(old, folder).expect("an export");
     cluster.restart(0);
-    until("the split", || {
-        cluster.all().all(|it| matches!(it.check_committed_entry().health(), Health::Split { .. }))
-    });
-    let ended = run("get map key");
+    until("the split", || matches!(cluster.status_of(0).health(), Health::Split { .. }));
+    // The other nodes stay ready, so only the warning shows that they have noticed the split.
+    let ended =
+        until_some("the warning", || Some(run("get map key")).filter(|it| it.stderr != b""));
     let errors = String::from_utf8_lossy(&ended.stderr);
     assert_eq!((ended.status.code(), errors.lines().count()), (Some(0), 1), "{errors}");
     assert!(errors.starts_with("kontiki: ") && errors.contains("split"), "{errors}");

@@ -59,8 +59,6 @@ pub enum TraceEvent {
     Foreign {
         peer: String,
         cluster: ClusterId,
-        /// Whether it is a voter in the config file, so that this node is not ready.
-        is_voter: bool,
     },
     /// A problem that a person should know about.
     Warning(String),
@@ -246,15 +244,13 @@ impl fmt::Display for TraceEvent {
                 write!(f, "{peer} is reachable, and has an empty log")
             }
             TraceEvent::Verified { peer, uninitialized: false } => write!(f, "{peer} is reachable"),
-            TraceEvent::Foreign { peer, cluster, is_voter } => write!(
+            TraceEvent::Foreign { peer, cluster } => write!(
                 f,
-                "{peer} is ignored, because it belongs to another cluster, {cluster}.{} Both \
-                 clusters may accept commands, for example if a backup was restored on several \
-                 nodes. Keep one cluster: start the nodes of the other one with empty directories \
-                 and a config file that names all nodes, and add them with `kontiki add`. If \
-                 {peer} is not needed here, stop it, or remove it from the members and the config \
-                 file",
-                if *is_voter { " This node is not ready while both run." } else { "" }
+                "{peer} is ignored, because it belongs to another cluster, {cluster}, for example \
+                 because a backup was restored on several nodes. Keep one cluster: start the nodes \
+                 of the other one with empty directories and a config file that names all nodes, \
+                 and add them with `kontiki add`. If {peer} is not needed here, stop it, or remove \
+                 it from the members and the config file"
             ),
             TraceEvent::Warning(text) | TraceEvent::Step(text) | TraceEvent::Message(text) => {
                 f.write_str(text)

@@ -225,11 +225,11 @@ impl Peer {
         // leader. Repeated challenges make it resolve the name again (`lacks_answer`).
         let may_miss_leader = asker.has_host_name;
         // A member whose config file differs, or names no other voter, may have lost its log and
-        // created a second cluster. With a secret or a name, only a `Hello` reveals the first one.
+        // created a second cluster. Only a `Hello` shows it that it is a voter of the first one.
         // The file of a silent voter may have changed since its last answer.
         let may_have_split = self.voters_in_file != asker.voters_in_file
             || self.may_bootstrap_alone()
-            || asker.is_hidden && self.node.voter;
+            || self.becomes_voter;
         let may_help = self.has_several_addresses()
             || asker.leads && self.member_id.is_some() && (may_miss_leader || may_have_split);
         let heard_at = self.heard_at.filter(|_| may_help && !self.is_removed)?;

@@ -62,8 +62,6 @@ pub struct ChallengePolicy {
     pub leads: bool,
     /// Whether it has a host name. Its IP address may then have changed since a member verified it.
     pub has_host_name: bool,
-    /// Whether it has a secret or a cluster name. Another cluster then notices only its `Hello`.
-    pub is_hidden: bool,
     /// The fingerprint of the voters in its config file.
     pub voters_in_file: u64,
     /// Since when it counts as having no leader: one election timeout after its last contact with a
@@ -279,7 +277,7 @@ impl Peer {
             (true, _) => {
                 let is_asked = asker.lacks_leader && self.becomes_voter && !self.is_removed;
                 let turn_at = is_asked.then(|| self.turn_at(asker, VOTER_TURN));
-                // A voter in another cluster makes this node unready only while it answers.
+                // A voter in another cluster counts only while it answers (`splits`).
                 let recheck_at = self.foreign_voter_at().and(self.challenged_at);
                 let recheck_at = recheck_at.map(|at| at.plus(MAX_HELLO_INTERVAL_US));
                 let silent_at = self.silent_at(asker, moved_after_us);

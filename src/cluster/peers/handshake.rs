@@ -10,9 +10,9 @@ use crate::cluster::wire::message::{Envelope, Hello, Message};
 use crate::raft::StepError;
 use crate::raft::message::RaftMessage;
 use crate::types::ids::{ClusterId, NodeInstance, Time};
-use crate::types::membership::DEFAULT_PRIORITY;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::MIN_FEATURE_LEVEL;
+use crate::types::membership::{DEFAULT_PRIORITY, Member};
 
 use super::former_members::{is_superseded, notify_of_removal, removal_index, removed_notice};
 use super::hints::{
@@ -96,8 +96,7 @@ impl Handshake {
                     cx.update_links();
                 }
                 if is_foreign && (is_new || !was_foreign) {
-                    let (peer, is_voter) = (hello.name.clone(), cx.peers.peers()[peer].node.voter);
-                    let event = TraceEvent::Foreign { peer, cluster, is_voter };
+                    let event = TraceEvent::Foreign { peer: hello.name.clone(), cluster };
                     cx.trace(TraceLevel::Changes, || event);
                 }
                 if is_new {
@@ -327,6 +326,7 @@ pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) ->
         wants_return: cx.config.is_worker && cx.application.is_none() && may_be_unknown,
         refusal: None,
         machine_kind: cx.machines().kind().map(str::to_string),
+        leads_recipient: false,
     }
 }
 
@@ -346,7 +346,11 @@ pub fn challenge_peers(cx: &mut Context, resumed_at: Time, now: Time) {
             continue;
         }
         let challenge = cx.peers.challenge(position, address, &mut cx.raft.random().secure);
-        send_hello(cx, address, NodeInstance::ANYONE, challenge, 0, false);
+        let name = &cx.peers.peers()[position].node.name;
+        let member = cx.members().and_then(|members| members.named(name));
+        let leads_recipient = cx.raft.leads() && member.is_some_and(Member::is_voter);
+        let hello = Hello { leads_recipient, ..new_hello(cx, NodeInstance::ANYONE, challenge, 0) };
+        cx.send_to_address(address, NodeInstance::ANYONE, Message::Hello(hello));
     }
     cx.outbox.ready.lookups.extend(cx.peers.lookups_due(policy, now));
 }
@@ -363,7 +367,6 @@ pub fn challenge_policy(cx: &Context, resumed_at: Time) -> ChallengePolicy {
         votes: cx.members().map_or(cx.config.own.voter, |members| members.is_voter(me)),
         leads: cx.raft.leads(),
         has_host_name: cx.config.own.address.socket_addr().is_none(),
-        is_hidden: cx.config.has_secret || cx.config.cluster_name.is_some(),
         voters_in_file: cx.voters_in_file,
         leaderless_since: resumed_at.max(timed_out_at.unwrap_or_default()),
     }

@@ -189,7 +189,6 @@ mod tests {
         votes: true,
         leads: false,
         has_host_name: false,
-        is_hidden: false,
         voters_in_file: 0,
         leaderless_since: Time(0),
     };

@@ -197,6 +197,8 @@ pub struct Hello {
     pub refusal: Option<JoinRefusal>,
     /// The type of the sender's state machine (`machines`). It has at most `MAX_KIND_BYTES`.
     pub machine_kind: Option<String>,
+    /// Whether the sender leads a cluster that has a voter at the recipient's address (`splits`).
+    pub leads_recipient: bool,
 }
 
 /// Maximum length of `Hello::machine_kind`. Each `Hello` must fit into the shortest datagram.

@@ -16,6 +16,8 @@
 //! - A configuration change is accepted when the leader has committed it (`conf_changes`).
 //! - A comparison of the states is accepted when this node finds it committed (`comparisons`).
 //!
+//! While the cluster is split (`cluster::splits`), commands and linearizable queries end at once.
+//!
 //! Each request ends with a reply or an error, at the latest at its deadline. The error is
 //! `Unknown` if the request may have taken effect. After any other error, the request certainly has
 //! no effect.
@@ -27,8 +29,8 @@ mod queries;
 
 use crate::api::client::{RawReply, Request, RequestKind, RequestResult};
 use crate::api::error::RequestError;
-use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::BootstrapWait;
+use crate::cluster::{Cluster, Service};
 use crate::rsm::SessionOutcome;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
 use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
@@ -229,10 +231,23 @@ impl<T> PendingRequests<T> {
         now: Time,
     ) {
         self.release_queries();
-        self.queries.send(cluster, now);
-        self.commands.send(cluster, session_age, room, now);
-        self.conf_changes.send(cluster, now);
+        // These entries come first, because commands can use up all room in the log.
         self.comparisons.send(cluster, now);
+        match cluster.service() {
+            Service::Open => {
+                self.queries.send(cluster, now);
+                self.commands.send(cluster, session_age, room, now);
+            }
+            Service::Delayed(_) => {}
+            Service::Refused(split) => {
+                let error = || RequestError::Unavailable { reason: split.to_string() };
+                self.results.extend(self.commands.take_all().map(|command| command.fail(error)));
+                self.queries.release(|| u64::MAX);
+                self.results.extend(self.queries.take_queued().map(|it| (it, Err(error()))));
+                self.queries.send(cluster, now);
+            }
+        }
+        self.conf_changes.send(cluster, now);
     }
 
     /// Ends the commands for which the feature level of the cluster is too low. The state of this
@@ -346,6 +361,10 @@ fn operation_deadline_error(
 fn deadline_error(cluster: &Cluster, missing: &str, deadline: Deadline, now: Time) -> RequestError {
     let why = if let Some(stalled_us) = cluster.disk_stalled_for(now) {
         format!("this node's disk has not finished a write for {} ms", stalled_us / 1000)
+    } else if let Service::Delayed(_) = cluster.service() {
+        "this node has just started, and checks that the other voters of its config file have no \
+         cluster of their own"
+            .to_string()
     } else if let Some(names) = cluster.majority_lost() {
         let names = names.join(", ");
         format!("there is no log on {names}, and the other voters are not a majority")

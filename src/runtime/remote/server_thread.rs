@@ -156,7 +156,7 @@ impl Host for NodeHost {
             voters: voters.map(|voter| (voter.name, voter.address)).collect(),
             feature_level: status.feature_level,
             cluster,
-            is_split: !status.details.split_from.is_empty(),
+            is_split: status.details.sees_split,
             is_restored: self.is_restored,
             name: status.node,
         }

@@ -251,9 +251,10 @@ fn a_node_stops_challenging_a_dead_peer_after_a_claim_or_an_inquiry() {
         let mut world = World::with_spares(0);
         world.run_for(2_000 * MS);
         world.crash(1);
-        let _ = world.forge_claim(0, name, 1);
-        assert!(challenged_in(&mut world, 0, 10_000 * MS).contains(&1));
-        assert_eq!(challenged_in(&mut world, 0, 3_000 * MS), [0; 0], "after {name}");
+        // The leader challenges each silent voter (`splits`), so the message goes to a follower.
+        let _ = world.forge_claim(2, name, 1);
+        assert!(challenged_in(&mut world, 2, 10_000 * MS).contains(&1));
+        assert_eq!(challenged_in(&mut world, 2, 3_000 * MS), [0; 0], "after {name}");
     }
 }
 

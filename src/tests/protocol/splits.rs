@@ -5,10 +5,16 @@ use crate::cluster::Failure;
 use crate::cluster::wire::message::Hello;
 use crate::cluster::wire::message::{Envelope, Message};
 use crate::raft::message::{Heartbeat, RaftMessage};
-use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
+use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance, Term};
 
 fn hello(name: &str) -> Message {
     Message::Hello(Hello { name: name.to_string(), challenge: 7, ..Hello::default() })
+}
+
+/// Returns the challenge of a leader that counts the recipient among its voters.
+fn hello_of_leader(name: &str) -> Message {
+    let (name, led) = (name.to_string(), Term(1));
+    Message::Hello(Hello { name, led, leads_recipient: true, challenge: 7, ..Hello::default() })
 }
 
 fn heartbeat() -> Message {
@@ -16,7 +22,7 @@ fn heartbeat() -> Message {
 }
 
 fn split_from(world: &World) -> Vec<String> {
-    world.protocol(0).split_from(world.clock(0))
+    world.protocol(0).split_from().to_vec()
 }
 
 /// Lets an unknown node of another cluster send a message to node a, `count` times in as many
@@ -38,26 +44,32 @@ fn a_stranger_gets_no_answer_and_counts_only_while_it_keeps_sending() {
     let (mut world, _) = World::bootstrapped(Plan::voters(1));
     world.sent = Some(Vec::new());
     for round in 1..=2 {
-        receive_from_stranger(&mut world, &hello("x\ny"), 1);
+        receive_from_stranger(&mut world, &hello_of_leader("x\ny"), 1);
         assert_eq!(split_from(&world), [""; 0]);
-        receive_from_stranger(&mut world, &hello("x\ny"), 10);
+        receive_from_stranger(&mut world, &hello_of_leader("x\ny"), 10);
         assert_eq!(split_from(&world), ["x\\ny"]);
         world.run_for(5_000 * MS);
         assert_eq!(split_from(&world), [""; 0]);
         let warnings = world.warnings(0);
-        assert_eq!(warnings.len(), round, "{warnings:?}");
+        assert_eq!(warnings.len(), 2 * round, "{warnings:?}");
         assert!(warnings[0].contains("(node x\\ny)"), "{warnings:?}");
     }
     assert!(world.sent.as_ref().is_some_and(Vec::is_empty));
 }
 
 #[test]
-fn only_a_foreign_leader_makes_a_cluster_with_several_voters_unready() {
-    let (mut world, _) = World::bootstrapped(Plan::voters(3));
-    receive_from_stranger(&mut world, &hello("x"), 3);
-    assert_eq!(split_from(&world), [""; 0]);
-    receive_from_stranger(&mut world, &heartbeat(), 3);
-    assert_eq!(split_from(&world).len(), 1);
+fn a_stranger_causes_only_a_warning_unless_it_leads_the_only_voter() {
+    for (voters, message, warnings) in [
+        (1, hello("x"), 1),
+        (1, heartbeat(), 1),
+        (3, hello("x"), 0),
+        (3, heartbeat(), 1),
+        (3, hello_of_leader("x"), 1),
+    ] {
+        let (mut world, _) = World::bootstrapped(Plan::voters(voters));
+        receive_from_stranger(&mut world, &message, 3);
+        assert_eq!((split_from(&world).len(), world.warnings(0).len()), (0, warnings));
+    }
 }
 
 /// The node has no data, so only the other voters show which cluster it belongs to.

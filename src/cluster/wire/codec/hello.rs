@@ -20,6 +20,7 @@
 //!    10  refusal       1 reason. Unknown reasons are skipped
 //!    11  return        no content; present if `wants_return` is true
 //!    12  machine kind  UTF-8
+//!    13  leader        no content; present if `leads_recipient` is true
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -48,6 +49,7 @@ const JOIN: u64 = 9;
 const REFUSAL: u64 = 10;
 const RETURN: u64 = 11;
 const MACHINE_KIND: u64 = 12;
+const LEADER: u64 = 13;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -93,6 +95,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (REFUSAL, refusal.as_ref().map(|byte| &byte[..])),
         (RETURN, hello.wants_return.then_some(&[][..])),
         (MACHINE_KIND, hello.machine_kind.as_ref().map(String::as_bytes)),
+        (LEADER, hello.leads_recipient.then_some(&[][..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -138,6 +141,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             REFUSAL => hello.refusal = JoinRefusal::ALL.get(usize::from(extension.u8()?)).copied(),
             RETURN => hello.wants_return = true,
             MACHINE_KIND => hello.machine_kind = Some(take_text(&mut extension, MAX_KIND_BYTES)?),
+            LEADER => hello.leads_recipient = true,
             _ => continue,
         }
         extension.finish()?;

@@ -219,6 +219,12 @@ impl<T> Queries<T> {
         }
     }
 
+    /// Removes the queries that no request covers yet. Lookups remain, because a backup needs one.
+    pub(super) fn take_queued(&mut self) -> impl Iterator<Item = T> {
+        let reads_state = |query: &mut PendingQuery<T>| !matches!(query.content, StateQuery::Id(_));
+        self.queued.extract_if(.., reads_state).map(|query| query.ticket)
+    }
+
     /// Returns when to repeat the last request, if any is in flight.
     pub(super) fn retry_at(&self) -> Option<Time> {
         (!self.in_flight.is_empty()).then(|| self.delivery.due_at())
