@@ -60,6 +60,15 @@ class Users(Replicated):
         return self.users.setdefault(key, None)
 
 
+class Workers(Replicated):
+    def __init__(self):
+        self.chosen = None
+
+    @command
+    def choose(self, names):
+        self.chosen = next(iter(set(names)))
+
+
 def free_ports(count):
     with contextlib.ExitStack() as stack:
         sockets = [stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(count)]

@@ -29,6 +29,7 @@
 //! | `freshness` | the age of the state, for local reads |
 //! | `ticks` | the cluster time |
 //! | `status`, `datagram_counters`, `trace_text` | what the caller publishes and logs |
+//! | `legacy` | the rules during an upgrade |
 //! | `config` | the settings |
 //! | `testing` | accessors for the simulator and for tests |
 
@@ -37,6 +38,7 @@ mod compaction;
 mod config;
 mod datagram_counters;
 mod freshness;
+mod legacy;
 mod pace;
 pub(crate) mod requests;
 mod status;
@@ -90,7 +92,7 @@ pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::config::{EngineConfig, Persistence};
 pub(crate) use self::datagram_counters::DatagramCounters;
 pub(crate) use self::freshness::StateFreshness;
-pub(crate) use self::requests::{ComparisonResult, JOB_QUERIES_US};
+pub(crate) use self::requests::{ComparisonResult, Hashed, JOB_QUERIES_US};
 pub(crate) use self::status::{EngineStatus, MembersVersion};
 pub(crate) use crate::rsm::StateFaults;
 
@@ -231,7 +233,7 @@ impl<T> Engine<T> {
         }
         let mut requests =
             PendingRequests::new(cluster.raft().me(), config.request_timeout_us, retry_interval_us);
-        requests.comparisons.set_interval(config.compare_every_us);
+        requests.comparisons.set_settings(config.comparisons);
         Engine {
             requests,
             snapshotter: Snapshotter::new(
@@ -869,16 +871,14 @@ impl<T> Engine<T> {
         if result.is_persistent {
             self.snapshotter.on_persisted();
         }
-        self.requests.comparisons.on_applied(applied, &result.state.comparison, now);
+        self.requests.comparisons.on_applied(&result.state, now);
         let faults = result.state.faults;
         let has_skipped = faults.skipped_until > self.accept_skipped_until;
         self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
         self.applier.record_applied(result.state);
-        match result.digest {
-            Some(Ok(Some(digest))) => self.hashed(digest.finish(|| false)),
-            Some(Ok(None)) => self.requests.comparisons.on_digest(None),
-            Some(Err(reason)) => self.hashed(Err(reason)),
-            None => {}
+        if let Some(digest) = result.digest {
+            let digest = digest.and_then(|it| it.map(|it| it.finish(|| false)).transpose());
+            self.hashed(Hashed { index: applied, digest, cost_us: result.duration_us });
         }
         self.freshness.on_applied(applied, self.cluster.raft().log());
         self.cluster.applied(applied);
@@ -913,11 +913,8 @@ impl<T> Engine<T> {
     }
 
     /// Records the digest that a job has started, or why it could not be computed.
-    pub(crate) fn hashed(&mut self, digest: Result<u64, String>) {
-        if let Err(reason) = &digest {
-            self.cluster.warn(format!("cannot compare its state with other nodes: {reason}"));
-        }
-        self.requests.comparisons.on_digest(digest.ok());
+    pub(crate) fn hashed(&mut self, hashed: Hashed) {
+        self.requests.comparisons.on_hashed(&mut self.cluster, hashed);
     }
 
     /// Reports to `Cluster` since when the state machine is busy. Logs a warning when it falls
@@ -929,7 +926,10 @@ impl<T> Engine<T> {
         // Another leader would have to start this snapshot again, and would hand over, too.
         let is_exempt =
             self.cluster.raft().leads() && self.snapshotter.is_creating_for_member(self.applied());
-        let busy_since = self.machine_busy_at().filter(|_| !is_exempt);
+        // All members hash their states at the same time, so no other leader would be faster.
+        let is_hashing = self.requests.comparisons.hashing() == Some(self.applying_index)
+            && self.applied() == self.applying_index;
+        let busy_since = self.machine_busy_at().filter(|_| !is_exempt && !is_hashing);
         self.cluster.set_machine_busy_since(busy_since);
         let waiting = self.cluster.unapplied_commits();
         match self.pace.watch(waiting, now) {

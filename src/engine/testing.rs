@@ -34,7 +34,7 @@ impl EngineConfig {
             snapshot_pause_us: 0,
             snapshot_every_bytes: None,
             tick_us: None,
-            compare_every_us: None,
+            comparisons: None,
             accept_skipped_until: 0,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,

@@ -3,18 +3,26 @@
 //! The reports are log entries, so all nodes reach the same verdicts. The digest of a majority of
 //! the voters counts, because the leader may be wrong, too. Only nodes with the same program version
 //! are compared.
+//!
+//! Different digests do not prove different states: a snapshot may list a hash table, and two
+//! versions of a program may have the same number. So a *routine* comparison, which nobody has
+//! requested, only reports its verdicts.
 
 use std::collections::BTreeMap;
 
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::membership::MAX_MEMBERS;
-use crate::types::operation::DigestReport;
+use crate::types::operation::{self, DigestReport, ROUTINE_NUMBER};
 
 /// The reports about the states after one log entry.
 #[derive(Clone, Debug)]
 pub(crate) struct Comparison {
     pub(crate) index: Index,
     pub(crate) term: Term,
+    /// The longest time that a node has needed for its digest, in microseconds.
+    pub(crate) cost_us: u64,
+    /// Whether a node that differs from the majority has diverged.
+    is_binding: bool,
     reports: BTreeMap<NodeId, DigestReport>,
     /// The program version and the digest of a majority of the voters.
     majority: Option<(u32, u64)>,
@@ -31,8 +39,11 @@ pub(crate) enum Verdict {
 }
 
 impl Comparison {
-    pub(super) fn new(index: Index, term: Term) -> Comparison {
-        Comparison { index, term, reports: BTreeMap::new(), majority: None }
+    /// Starts the comparison of a `Compare` entry.
+    pub(super) fn new(index: Index, term: Term, entry: &[u8]) -> Comparison {
+        let is_binding =
+            operation::decode_compare(entry).is_some_and(|(_, it)| it != ROUTINE_NUMBER);
+        Comparison { index, term, cost_us: 0, is_binding, reports: BTreeMap::new(), majority: None }
     }
 
     /// Adds the first report of a node.
@@ -41,6 +52,7 @@ impl Comparison {
             return;
         }
         self.reports.insert(report.node_id, report);
+        self.cost_us = self.cost_us.max(report.cost_us.unwrap_or(0));
         let Some(state) = state_of(&report).filter(|_| self.majority.is_none()) else { return };
         let agreeing =
             self.reports.values().filter(|it| it.is_voter && state_of(it) == Some(state));
@@ -53,8 +65,9 @@ impl Comparison {
         self.reports.contains_key(&node_id)
     }
 
-    pub(crate) fn has_majority(&self) -> bool {
-        self.majority.is_some()
+    /// Returns whether a node with the verdict `Different` has diverged.
+    pub(crate) fn is_conclusive(&self) -> bool {
+        self.is_binding && self.majority.is_some()
     }
 
     pub(crate) fn verdict(&self, node_id: NodeId) -> Verdict {
@@ -82,7 +95,7 @@ mod tests {
 
     /// Returns the verdicts for three voters and two learners with these versions and digests.
     fn verdicts(states: [(u32, Option<u64>); 5]) -> [Verdict; 5] {
-        let mut comparison = Comparison::new(Index(7), Term(1));
+        let mut comparison = Comparison::new(Index(7), Term(1), &[]);
         for (id, (program_version, digest)) in (1..).zip(states) {
             let (node_id, is_voter) = (NodeId(id), id <= 3);
             let index = Index(7);
@@ -93,6 +106,7 @@ mod tests {
                 voters: 3,
                 is_voter,
                 digest,
+                cost_us: None,
             });
         }
         [1, 2, 3, 4, 5].map(|id| comparison.verdict(NodeId(id)))

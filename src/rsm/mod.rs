@@ -459,7 +459,7 @@ impl ReplicatedState {
                 sessions.renew(session, floor, client_entry, values);
             }
             Some(Operation::Compare) => {
-                self.comparison = Some(Arc::new(Comparison::new(index, term)));
+                self.comparison = Some(Arc::new(Comparison::new(index, term, payload)));
             }
             Some(Operation::Digest(report)) => self.add_digest(report),
             // No node writes such an entry, and all nodes ignore it.
@@ -480,7 +480,7 @@ impl ReplicatedState {
         Arc::make_mut(comparison).add(report);
         match comparison.verdict(self.own_instance.node_id) {
             Verdict::Equal => self.state.faults.diverged_at = None,
-            Verdict::Different if comparison.has_majority() => {
+            Verdict::Different if comparison.is_conclusive() => {
                 self.state.faults.diverged_at = Some(comparison.index);
             }
             Verdict::Different | Verdict::Unchecked => {}

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use crate::api::client::RequestResult;
 use crate::api::error::Error;
-use crate::engine::{self, ApplyJob, ApplyResult, JOB_QUERIES_US, UnreportedResults};
+use crate::engine::{self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, UnreportedResults};
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::storage::{OsFiles, SnapshotWriter};
@@ -308,9 +308,14 @@ impl Worker {
                 }
                 let has_view = |it: &mut _| matches!(it, Ok(Some(MachineDigest::OfView(_))));
                 if let Some(Ok(Some(digest))) = result.digest.take_if(has_view) {
-                    let hash = |should_stop: &dyn Fn() -> bool| {
-                        NodeInput::Hashed(digest.finish(should_stop))
+                    let (index, view_us) = (result.state.index, result.duration_us);
+                    let hash = move |should_stop: &dyn Fn() -> bool| {
+                        let stopwatch = Stopwatch::start();
+                        let digest = digest.finish(should_stop).map(Some);
+                        let cost_us = view_us + stopwatch.elapsed().as_micros() as u64;
+                        NodeInput::Hashed(Hashed { index, digest, cost_us })
                     };
+                    // If two comparisons overlap, this waits for the first digest.
                     digest_thread.replace(ViewThread::spawn(mailbox, "digest", should_stop, hash));
                 }
                 JobEnd::Finished(Box::new(result))

@@ -398,7 +398,7 @@ impl<'a> EventLoop<'a> {
                     }
                     self.engine.snapshot_written(*result);
                 }
-                Ok(NodeInput::Hashed(digest)) => self.engine.hashed(digest),
+                Ok(NodeInput::Hashed(hashed)) => self.engine.hashed(hashed),
                 Ok(NodeInput::Stop(run)) if run == self.run => {
                     // The program must lose its locks before the leader learns of the stop.
                     self.mailbox.published.lock().status.fencing_token = None;

@@ -47,7 +47,7 @@ pub(crate) enum NodeInput {
     /// The snapshot of the last job was written, or writing it has failed.
     SnapshotWritten(Box<Result<Snapshot, SnapshotFailure>>),
     /// The state of the last job was hashed for a comparison, or hashing it has failed.
-    Hashed(Result<u64, String>),
+    Hashed(crate::engine::Hashed),
     /// The thread of the state machine has panicked. Contains the name of the callback and the
     /// message.
     MachinePanicked(String),

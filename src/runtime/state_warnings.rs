@@ -11,8 +11,8 @@ use crate::types::ids::Index;
 const RESET: &str =
     "restart this node with an empty directory, without the state machine's own storage";
 const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
-     snapshots, for example because they list a hash table. For the latter, use `BTreeMap` and \
-     `BTreeSet`, or implement `digest`";
+     snapshots: they may list a hash table, or come from different programs with the same \
+     `program_version`. For a hash table, save it in sorted order, or implement `digest`";
 
 /// Logs each fault once.
 pub(super) struct StateWarnings<'a> {
@@ -21,19 +21,14 @@ pub(super) struct StateWarnings<'a> {
     /// Skipped commands up to this number are accepted or were reported.
     skipped_until: u64,
     has_diverged: bool,
-    last_comparison: Index,
+    /// The members that have differed in the last comparison.
+    different: Vec<String>,
 }
 
 impl<'a> StateWarnings<'a> {
     pub(super) fn new(node: &'a str, config: &'a Config) -> StateWarnings<'a> {
         let skipped_until = config.settings().accept_skipped_until;
-        StateWarnings {
-            node,
-            config,
-            skipped_until,
-            has_diverged: false,
-            last_comparison: Index(0),
-        }
+        StateWarnings { node, config, skipped_until, has_diverged: false, different: Vec::new() }
     }
 
     pub(super) fn report(&mut self, faults: StateFaults, comparison: Option<&ComparisonResult>) {
@@ -53,16 +48,17 @@ impl<'a> StateWarnings<'a> {
             self.log(Level::Error, &text, Some(index));
             self.config.emit(&Event::Diverged { node: self.node.to_string(), index: index.0 });
         }
-        if let Some(result) = comparison.filter(|result| result.index != self.last_comparison) {
-            self.last_comparison = result.index;
-            if result.equal.is_empty() && !result.different.is_empty() {
-                let names = result.different.join(", ");
-                let text = format!(
-                    "the states of {names} differ, and no state has a majority of the voters. \
-                     {CAUSES}"
-                );
-                self.log(Level::Error, &text, Some(result.index));
-            }
+        if let Some(result) = comparison.filter(|result| result.different != self.different) {
+            self.different.clone_from(&result.different);
+            let names = result.different.join(", ");
+            let text = match (&result.different[..], &result.equal[..]) {
+                ([], _) => return,
+                (_, []) => format!(
+                    "the states of {names} differ, and no state has a majority of the voters"
+                ),
+                _ => format!("the state of {names} differs from that of the majority"),
+            };
+            self.log(Level::Error, &format!("{text}. {CAUSES}"), Some(result.index));
         }
     }
 

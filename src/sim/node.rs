@@ -119,10 +119,12 @@ const NO_FALSE_DIVERGENCE: Property = Property {
 };
 
 impl RunningNode {
-    /// Checks that no comparison has found a difference.
-    pub(super) fn check_comparison(&self) -> PropertyResult {
+    /// Checks that this node has not diverged. If equal states have equal digests, also checks that
+    /// no comparison has found a difference.
+    pub(super) fn check_comparison(&self, has_exact_digests: bool) -> PropertyResult {
         let (faults, result) = (self.engine.state_faults(), self.engine.last_comparison());
-        let is_equal = result.is_none_or(|result| result.different.is_empty());
+        let is_equal =
+            !has_exact_digests || result.is_none_or(|result| result.different.is_empty());
         ensure(&NO_FALSE_DIVERGENCE, is_equal && faults.diverged_at.is_none(), || {
             format!("{faults:?}, {result:?}")
         })

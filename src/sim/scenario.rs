@@ -10,6 +10,7 @@ use crate::api::client::Request;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
+use crate::engine::requests::ComparisonSettings;
 use crate::rsm::ReplyLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::MIN_FEATURE_LEVEL;
@@ -110,10 +111,15 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    /// Returns the interval of the comparisons of the states, in microseconds. The state machines of
-    /// users are not compared, because equal states may have different snapshots.
-    pub(super) fn compare_every_us(&self) -> Option<u64> {
-        (matches!(self.load, Load::Cells) && self.seed % 10 == 8).then_some(300_000)
+    /// Returns the default comparisons of the states, or frequent ones for some seeds. Those of the
+    /// state machines of users are never binding, because equal states may have different snapshots.
+    pub(super) fn comparisons(&self) -> ComparisonSettings {
+        let default = ComparisonSettings::new(None);
+        match (&self.load, self.seed % 10) {
+            (Load::Cells, 8) => ComparisonSettings::new(Some(300_000)),
+            (Load::Cells, 3) => ComparisonSettings { delay_us: 300_000, ..default },
+            _ => default,
+        }
     }
 
     /// Returns the feature level to which each node limits the cluster until its first restart.

@@ -10,8 +10,10 @@
 //!          6 | session | seq | seq - floor | step | since | length of id | id | value, to the end
 //!          7 | like 6, but checked
 //! compare  8 | boot id, 8 bytes | number, 8 bytes
-//! digest   9 | index | node id | program version | voters | is voter | digest, 0 or 8 bytes
+//! digest   9 | index | node id | program version | voters | is voter | digest and cost, 8 bytes each
 //! ```
+//!
+//! A report may end before its digest or its cost. The number 0 marks a routine comparison.
 //!
 //! Old logs also contain the kinds 2 and 3, which are 5 and 6 without `step` and `since`. They are
 //! only decoded, and `rsm::legacy` has their rules.
@@ -85,6 +87,8 @@ pub(crate) struct DigestReport {
     pub is_voter: bool,
     /// `None` if the node could not hash its state.
     pub digest: Option<u64>,
+    /// The time that the digest has taken, in microseconds.
+    pub cost_us: Option<u64>,
 }
 
 /// A value to commit, once in its session.
@@ -177,6 +181,9 @@ pub(crate) fn decode_refusal(bytes: &[u8]) -> Option<(Index, u64)> {
     Some((session, floor.checked_sub(1)?))
 }
 
+/// The number of a comparison that neither a client nor the config has requested.
+pub(crate) const ROUTINE_NUMBER: u64 = 0;
+
 /// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.
 pub(crate) fn compare(boot_id: BootId, number: u64) -> Bytes {
     [&[COMPARE][..], &boot_id.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
@@ -191,10 +198,11 @@ pub(crate) fn decode_compare(bytes: &[u8]) -> Option<(BootId, u64)> {
 }
 
 pub(crate) fn digest(report: &DigestReport) -> Bytes {
-    let DigestReport { index, node_id, program_version, voters, is_voter, digest } = *report;
+    let DigestReport { index, node_id, program_version, voters, is_voter, digest, cost_us } =
+        *report;
     let numbers = [index.0, node_id.0, program_version.into(), voters.into(), is_voter.into()];
     let mut bytes = OperationHeader::new(DIGEST, &numbers).bytes().to_vec();
-    bytes.extend(digest.into_iter().flat_map(u64::to_le_bytes));
+    bytes.extend(digest.into_iter().chain(cost_us).flat_map(u64::to_le_bytes));
     Bytes::from(bytes)
 }
 
@@ -271,11 +279,9 @@ fn decode_digest(mut rest: &[u8]) -> Option<DigestReport> {
     let (index, node_id) = (Index(number()?), NodeId(number()?));
     let (program_version, voters) = (number()?.try_into().ok()?, number()?.try_into().ok()?);
     let is_voter = number().filter(|flag| *flag <= 1)? == 1;
-    let digest = match rest {
-        [] => None,
-        bytes => Some(u64::from_le_bytes(bytes.try_into().ok()?)),
-    };
-    Some(DigestReport { index, node_id, program_version, voters, is_voter, digest })
+    let (numbers @ ([] | [_] | [_, _]), []) = rest.as_chunks() else { return None };
+    let [digest, cost_us] = [0, 1].map(|at| numbers.get(at).copied().map(u64::from_le_bytes));
+    Some(DigestReport { index, node_id, program_version, voters, is_voter, digest, cost_us })
 }
 
 #[inline(always)]
@@ -380,14 +386,19 @@ mod tests {
             voters: 3,
             is_voter: true,
             digest: Some(0x0102),
+            cost_us: None,
         };
-        let cases: [(Bytes, &[u8]); 7] = [
+        let cases: [(Bytes, &[u8]); 8] = [
             (encode(&buf("7"), None), &[5, 1, 2, 0, 1, b'7']),
             (encode(&checked, None), &[10, 1, 2, 0, 1, b'7']),
             (encode(&buf("7"), Some("a")), &[6, 1, 2, 0, 1, 9, 1, b'a', b'7']),
             (encode(&checked, Some("a")), &[7, 1, 2, 0, 1, 9, 1, b'a', b'7']),
             (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
             (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
+            (
+                digest(&DigestReport { cost_us: Some(7), ..report }),
+                &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0],
+            ),
             (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
         ];
         for (bytes, expected) in cases {

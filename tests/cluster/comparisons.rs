@@ -1,9 +1,13 @@
 //! Comparisons find nodes with different states.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant};
 
 use kontiki::{
-    BoxError, Entry, Event, Fatal, Health, Replicated, Request, Role, StateMachine, prometheus,
+    BoxError, Entry, Event, Fatal, Health, Replicated, Request, Role, StateMachine, StateView,
+    prometheus,
 };
 use log::Level;
 use serde::{Deserialize, Serialize};
@@ -188,6 +192,71 @@ fn periodic_comparisons_report_three_different_states_without_blame() {
         assert!(!has_diverged(&cluster, node));
     }
     assert_eq!(compare(&cluster, 1), [vec![], vec![0, 1, 2], vec![]]);
+}
+
+/// Takes half a minute, because it uses the default settings.
+#[test]
+fn by_default_a_difference_is_logged_and_the_node_stays_ready() {
+    let cluster = start(ClusterBuilder::voters(3).named("default").keys(patient()));
+    ask(cluster.node(0), Command::ReadClock("default1".to_string()));
+    let written_at = Instant::now();
+    while !(0..3).all(|node| cluster.status_of(node).different_states() == 1) {
+        assert!(written_at.elapsed() < Duration::from_secs(60), "no comparison within a minute");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    cluster.names.iter().for_each(|name| wait_for_error(name, "the state of default1 differs"));
+    until("all nodes to be ready", || (0..3).all(|it| cluster.status_of(it).health().is_ready()));
+}
+
+/// Its view is written when the test opens the gate.
+struct Gated {
+    gate: Arc<RwLock<()>>,
+    views: Arc<AtomicUsize>,
+}
+
+impl StateMachine for Gated {
+    fn apply(&mut self, _: &Entry) -> Value {
+        Value::Null
+    }
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+    fn state_view(&self) -> Result<StateView, BoxError> {
+        let gate = Arc::clone(&self.gate);
+        self.views.fetch_add(1, Ordering::Relaxed);
+        Ok(Box::new(move |_| Ok(drop(gate.read()))))
+    }
+}
+
+/// Two nodes start a comparison each, before they know of the other one.
+#[test]
+fn a_comparison_that_starts_while_the_nodes_hash_checks_them() {
+    let (gate, views) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+    let shared = (Arc::clone(&gate), Arc::clone(&views));
+    let machine = move |_: &str| Gated { gate: shared.0.clone(), views: shared.1.clone() };
+    let builder = ClusterBuilder::voters(3).keys(json!({"failure_timeout_ms": 20_000}));
+    let cluster = builder.configure(move |config| config.state_machine(machine.clone())).start();
+    cluster.commit_everywhere(0, json!(1));
+    let leader = cluster.wait_leader();
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    // The second request must follow the first entry in the log, so this is tried several times.
+    for _ in 0..10 {
+        let (closed, before) = (gate.write().expect("no panic"), views.load(Ordering::Relaxed));
+        let requests =
+            followers.map(|it| cluster.node(it).client_request(Request::compare_states()));
+        until("the views", || views.load(Ordering::Relaxed) >= before + 3);
+        drop(closed);
+        for request in requests {
+            let reply = request.and_then(|it| it.wait()).expect("a reply");
+            assert_eq!(reply.value["unchecked"], json!([]));
+        }
+    }
 }
 
 /// Its state changes if a command contains the name of its node.

@@ -389,7 +389,8 @@ impl Request {
     }
 
     /// Creates a request to compare the states of all members after the same log entry. They differ
-    /// if `apply` is not deterministic. The key `compare_every_ms` repeats the comparison.
+    /// if `apply` is not deterministic. The leader also
+    /// [compares them by itself](crate::guide::state_machines#comparing-the-states).
     ///
     /// The `value` of the [`Reply`] lists the names of the members:
     ///

@@ -193,7 +193,7 @@ enum Command {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Compare the states of all members. Exits with 4 if they differ, and with 1 if none was compared
+    /// Compare the states of all members. Exits with 4 if they differ, and with 1 if any is unchecked
     Compare,
     /// Save the state of the running cluster in a new directory
     Backup { to: PathBuf },

@@ -98,6 +98,11 @@ impl Session {
                           have another program version; try again if they are late";
             return Err(Failure::NothingChanged(reason.into()));
         }
+        if !names("unchecked").is_empty() {
+            let reason = "not all members were compared: the unchecked ones are down or late, have \
+                          no state machine, or have another program version";
+            return Err(Failure::NothingChanged(reason.into()));
+        }
         Ok(())
     }
 }

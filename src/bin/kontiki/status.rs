@@ -132,6 +132,12 @@ fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
         }
         rows.push(row);
     }
+    if let Some(count @ 1..) = newest.map(Status::different_states) {
+        notes.push(format!(
+            "The states of the members differ: the last comparison found {count} without the state \
+             of a majority. `kontiki compare` and the log name them"
+        ));
+    }
     notes.push(summary(statuses));
     fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
 }

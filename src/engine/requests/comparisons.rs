@@ -1,4 +1,4 @@
-//! Compares the states of the nodes, on request or at an interval.
+//! Compares the states of the nodes, on request or after a change (`comparison_schedule`).
 //!
 //! ```text
 //!   a node proposes ──► each node hashes its ──► each node proposes ──► each node judges
@@ -7,7 +7,8 @@
 //!
 //! All steps are log entries, so a comparison needs no messages of its own and survives a change of
 //! the leader. A newer comparison replaces the previous one. So a node starts none while one runs,
-//! and a node that is behind hashes its state only for the newest one.
+//! and a node that is behind hashes its state only for the newest one. Two nodes can still start one
+//! each at the same time. A node then hashes again, although the first digest is not ready.
 
 use std::sync::Arc;
 
@@ -17,14 +18,17 @@ use serde_json::json;
 use crate::api::client::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
+use crate::engine::applier::AppliedState;
+use crate::engine::legacy;
 use crate::raft::log::Log;
 use crate::rsm::{Comparison, Verdict};
 use crate::types::encoding::output::Output;
 use crate::types::ids::{BootId, Index, Time};
 use crate::types::log_entry::Payload;
 use crate::types::membership::Member;
-use crate::types::operation::{self, DigestReport};
+use crate::types::operation::{self, DigestReport, ROUTINE_NUMBER};
 
+use super::comparison_schedule::{ComparisonSettings, Schedule};
 use super::{Deadline, Delivery, operation_deadline_error};
 
 /// The names of the members, by their verdicts in one comparison.
@@ -34,6 +38,17 @@ pub(crate) struct ComparisonResult {
     pub(crate) equal: Vec<String>,
     pub(crate) different: Vec<String>,
     pub(crate) unchecked: Vec<String>,
+}
+
+/// The result of hashing the state of this node.
+#[derive(Debug)]
+pub(crate) struct Hashed {
+    /// The `Compare` entry.
+    pub(crate) index: Index,
+    /// The digest, or why it could not be computed. `Ok(None)` if the node has none.
+    pub(crate) digest: Result<Option<u64>, String>,
+    /// The time that this has taken in all threads, in microseconds.
+    pub(crate) cost_us: u64,
 }
 
 /// A request of a client.
@@ -50,7 +65,11 @@ struct Waiter<T> {
 #[derive(Debug)]
 pub(in crate::engine) struct Comparisons<T> {
     boot_id: BootId,
-    interval_us: Option<u64>,
+    /// `None` if this node compares only on request.
+    settings: Option<ComparisonSettings>,
+    schedule: Schedule,
+    /// This node starts no scheduled comparison before this time, because it has just proposed one.
+    proposed_until: Time,
     /// Time after which a comparison ends without the missing reports, in microseconds.
     timeout_us: u64,
     retry_interval_us: u64,
@@ -63,6 +82,8 @@ pub(in crate::engine) struct Comparisons<T> {
     newest: Index,
     /// The comparison for which a thread hashes the state.
     hashing: Option<Index>,
+    /// Why the state could not be hashed the last time.
+    failure: Option<String>,
     /// The report of this node, until it is applied.
     report: Option<(DigestReport, Delivery)>,
     /// The newest applied comparison.
@@ -78,7 +99,9 @@ impl<T> Comparisons<T> {
     pub(super) fn new(boot_id: BootId, timeout_us: u64, retry_interval_us: u64) -> Comparisons<T> {
         Comparisons {
             boot_id,
-            interval_us: None,
+            settings: None,
+            schedule: Schedule::default(),
+            proposed_until: Time(0),
             timeout_us,
             retry_interval_us,
             waiters: Vec::new(),
@@ -87,6 +110,7 @@ impl<T> Comparisons<T> {
             searched: Index(0),
             newest: Index(0),
             hashing: None,
+            failure: None,
             report: None,
             current: None,
             started_at: Time(0),
@@ -96,9 +120,9 @@ impl<T> Comparisons<T> {
         }
     }
 
-    /// Sets the interval at which this node starts comparisons while it leads, in microseconds.
-    pub(in crate::engine) fn set_interval(&mut self, interval_us: Option<u64>) {
-        self.interval_us = interval_us;
+    /// Lets this node start comparisons by itself while it leads.
+    pub(in crate::engine) fn set_settings(&mut self, settings: Option<ComparisonSettings>) {
+        self.settings = settings;
     }
 
     pub(super) fn add(&mut self, ticket: T, deadline: Deadline) {
@@ -132,7 +156,7 @@ impl<T> Comparisons<T> {
     }
 
     /// Prepares the report for the `Compare` entry at `index`. Returns whether to hash the state
-    /// there, and to call `on_digest` afterwards. Otherwise, this node reports that it is unchecked.
+    /// there, and to call `on_hashed` afterwards. Otherwise, this node reports that it is unchecked.
     pub(in crate::engine) fn begin_report(&mut self, cluster: &Cluster, index: Index) -> bool {
         let Some((_, members)) = cluster.memberships().at(index) else { return false };
         let node_id = cluster.raft().me().node_id;
@@ -143,32 +167,53 @@ impl<T> Comparisons<T> {
             voters: u8::try_from(members.voters().count()).unwrap_or(u8::MAX),
             is_voter: members.is_voter(node_id),
             digest: None,
+            cost_us: None,
         };
         self.report = Some((report, Delivery::NEW));
         // A comparison from before this node joined may belong to another program, or to a backup.
-        members.member(node_id).is_some() && *self.hashing.get_or_insert(index) == index
+        self.hashing = members.member(node_id).map(|_| index);
+        self.hashing.is_some()
     }
 
-    /// Records the digest of the state. `None` if this node has none.
-    pub(in crate::engine) fn on_digest(&mut self, digest: Option<u64>) {
-        let index = self.hashing.take();
-        if let Some((report, _)) = self.report.as_mut().filter(|(it, _)| Some(it.index) == index) {
-            report.digest = digest;
+    /// Returns the comparison for which the state is being hashed.
+    pub(in crate::engine) fn hashing(&self) -> Option<Index> {
+        self.hashing
+    }
+
+    /// Records the digest of the state. Warns of a failure, unless the last one was the same.
+    pub(in crate::engine) fn on_hashed(&mut self, cluster: &mut Cluster, hashed: Hashed) {
+        let Hashed { index, digest, cost_us } = hashed;
+        if self.hashing.take_if(|hashing| *hashing == index).is_none() {
+            return;
         }
+        if let Some((report, _)) = &mut self.report {
+            report.digest = digest.clone().unwrap_or(None);
+            let is_known = legacy::has_routine_comparisons(cluster.feature_level());
+            report.cost_us = report.digest.and(is_known.then_some(cost_us));
+        }
+        let previous = std::mem::replace(&mut self.failure, digest.err());
+        if let Some(reason) = self.failure.as_ref().filter(|_| self.failure != previous) {
+            cluster.warn(format!("cannot compare its state with other nodes: {reason}"));
+        }
+        self.schedule.on_cost(cost_us);
         self.next_attempt_at = Some(Time(0));
     }
 
-    /// Records the newest comparison after the entry `applied`. A restored snapshot contains none.
-    pub(in crate::engine) fn on_applied(
-        &mut self,
-        applied: Index,
-        comparison: &Option<Arc<Comparison>>,
-        now: Time,
-    ) {
+    /// Records the newest applied state. A restored snapshot contains no comparison.
+    pub(in crate::engine) fn on_applied(&mut self, state: &AppliedState, now: Time) {
+        let (applied, comparison) = (state.index, &state.comparison);
+        let was_changed = self.schedule.is_changed();
+        let newest_command = state.newest.as_ref().map_or(0, |entry| entry.index);
+        self.schedule.on_applied(newest_command, state.time_us, now);
         let index = comparison.as_ref().map(|comparison| comparison.index);
         if index != self.current.as_ref().map(|current| current.index) {
             (self.started_at, self.is_running) = (now, index.is_some());
+            if self.is_running {
+                self.proposed_until = Time(0);
+                self.schedule.on_comparison(now);
+            }
         }
+        self.schedule.on_cost(comparison.as_ref().map_or(0, |comparison| comparison.cost_us));
         self.current.clone_from(comparison);
         self.report.take_if(|(report, _)| {
             let needs_report =
@@ -178,7 +223,8 @@ impl<T> Comparisons<T> {
         for waiter in &mut self.waiters {
             waiter.index.take_if(|own| *own <= applied && index < Some(*own));
         }
-        if self.is_running || !self.waiters.is_empty() {
+        let is_new_change = !was_changed && self.schedule.is_changed() && self.settings.is_some();
+        if self.is_running || !self.waiters.is_empty() || is_new_change {
             self.next_attempt_at = Some(Time(0));
         }
     }
@@ -232,28 +278,39 @@ impl<T> Comparisons<T> {
         if let Some((report, delivery)) = &mut self.report
             && self.hashing != Some(report.index)
         {
-            propose(cluster, delivery, || operation::digest(report), retry_interval_us, now);
-            wake_at(Some(delivery.due_at()));
+            let entry = || operation::digest(report);
+            wake_at(Some(propose(cluster, delivery, entry, retry_interval_us, now)));
         }
-        let has_request = self.waiters.iter().any(|waiter| waiter.index.is_none());
-        let interval_us = self.interval_us.filter(|_| cluster.raft().leads());
-        if !self.is_running
-            && (has_request || interval_us.is_some())
-            && cluster.accepts_operations()
-        {
-            let is_due = interval_us.is_some_and(|us| self.started_at.plus(us) <= now);
-            if is_due {
-                (self.started_at, self.start) = (now, Delivery::NEW);
-                self.last_number += 1;
-            }
-            if is_due || has_request {
+        if !self.is_running && self.waiters.iter().any(|waiter| waiter.index.is_none()) {
+            if cluster.accepts_operations() {
                 let entry = || operation::compare(self.boot_id, self.last_number);
-                propose(cluster, &mut self.start, entry, retry_interval_us, now);
+                wake_at(Some(propose(cluster, &mut self.start, entry, retry_interval_us, now)));
             }
-            wake_at(has_request.then(|| self.start.due_at()));
-            wake_at(interval_us.map(|us| self.started_at.plus(us)));
+        } else if !self.is_running && cluster.raft().leads() {
+            wake_at(self.start_scheduled(cluster, now));
         }
         self.next_attempt_at = next_at;
+    }
+
+    /// Starts a comparison if the schedule requires one. Returns when to check this again.
+    fn start_scheduled(&mut self, cluster: &mut Cluster, now: Time) -> Option<Time> {
+        let settings = self.settings?;
+        let due_at = self.schedule.due_at(settings)?.max(self.proposed_until);
+        if now < due_at {
+            return Some(due_at);
+        }
+        let number = match settings.is_binding {
+            true if cluster.accepts_operations() => self.last_number + 1,
+            false if legacy::has_routine_comparisons(cluster.feature_level()) => ROUTINE_NUMBER,
+            _ => return None,
+        };
+        let operations = vec![operation::compare(self.boot_id, number)];
+        if !cluster.propose_all(Propose { retry: false, operations }) {
+            return Some(now.plus(self.retry_interval_us));
+        }
+        self.last_number = self.last_number.max(number);
+        self.proposed_until = now.plus(self.timeout_us);
+        Some(self.proposed_until)
     }
 
     pub(super) fn next_attempt_at(&self) -> Option<Time> {
@@ -282,18 +339,23 @@ impl<T> Waiter<T> {
     }
 }
 
-/// Proposes an entry if an attempt is due.
+/// Proposes an entry if an attempt is due. Returns when to call this again at the latest. After a
+/// failed attempt the entry stays due, because a busy leader has room only for a moment.
 fn propose(
     cluster: &mut Cluster,
     delivery: &mut Delivery,
     entry: impl FnOnce() -> Bytes,
     retry_interval_us: u64,
     now: Time,
-) {
+) -> Time {
     if delivery.is_due(now) {
         let propose = Propose { retry: delivery.attempts > 0, operations: vec![entry()] };
-        delivery.on_attempt(cluster.propose_all(propose), retry_interval_us, now);
+        if !cluster.propose_all(propose) {
+            return now.plus(retry_interval_us);
+        }
+        delivery.on_attempt(true, retry_interval_us, now);
     }
+    delivery.due_at()
 }
 
 fn result(comparison: &Comparison, members: &[Member]) -> ComparisonResult {

@@ -23,6 +23,7 @@
 //! no effect.
 
 mod commands;
+mod comparison_schedule;
 mod comparisons;
 mod conf_changes;
 mod queries;
@@ -40,7 +41,8 @@ use self::comparisons::Comparisons;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
-pub(crate) use self::comparisons::ComparisonResult;
+pub(crate) use self::comparison_schedule::ComparisonSettings;
+pub(crate) use self::comparisons::{ComparisonResult, Hashed};
 pub(crate) use self::queries::JOB_QUERIES_US;
 
 /// The time at which a request ends without a reply.

@@ -133,7 +133,7 @@ impl SimWorld {
             snapshot_every: self.scenario.snapshot_every,
             snapshot_pause_us: self.scenario.snapshot_pause_us,
             tick_us: self.scenario.tick_us,
-            compare_every_us: self.scenario.compare_every_us(),
+            comparisons: Some(self.scenario.comparisons()),
             snapshot_part_bytes: 1_000,
             persistence: if self.scenario.disks { Persistence::Disk } else { Persistence::Memory },
             secrets: self.scenario.secrets(self.nodes[node_index].starts),

@@ -6,6 +6,7 @@ use crate::cluster::wire::codec::decode_message;
 use crate::cluster::wire::message::Envelope;
 use crate::engine::{EngineOutput, read_chunk};
 use crate::sim::checker::check_engine_bounds;
+use crate::sim::scenario::Load;
 use crate::threads::program_log::Fields;
 use crate::transport::crypto::DatagramSealer;
 use crate::transport::datagram_batch::DatagramBatch;
@@ -59,7 +60,7 @@ impl SimWorld {
         let bounds_result = check_engine_bounds(&running.engine);
         let contact_result = running.check_contact(self.now);
         let sleep_result = running.check_sleep();
-        let comparison_result = running.check_comparison();
+        let comparison_result = running.check_comparison(matches!(self.scenario.load, Load::Cells));
         self.verify(Some(node_index), raft_result)?;
         self.verify(Some(node_index), bounds_result)?;
         self.verify(Some(node_index), contact_result)?;

@@ -9,6 +9,7 @@ use crate::cluster::diagnostics::trace::{TraceEvent, TraceRecord};
 use crate::cluster::peers::PeerConfig;
 use crate::cluster::{Cluster, CommandDecoder};
 use crate::engine::EngineConfig;
+use crate::engine::requests::ComparisonSettings;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
@@ -39,6 +40,8 @@ pub(super) struct FaultyNetwork {
     pub(super) decoders: BTreeMap<String, CommandDecoder>,
     /// The `max_feature_level` of nodes that are started from now on.
     pub(super) max_feature_level: Option<u32>,
+    /// The comparisons of nodes that are started from now on.
+    pub(super) comparisons: Option<ComparisonSettings>,
     /// The secrets of nodes that are started from now on.
     pub(super) secrets: Option<Keyring>,
     /// Maximum length of datagrams that arrive.
@@ -73,6 +76,7 @@ impl Network for FaultyNetwork {
         }));
         config.cluster.decoder = self.decoders.get(&config.cluster.own.name).cloned();
         config.cluster.max_feature_level = self.max_feature_level;
+        config.comparisons = self.comparisons;
         config.secrets.clone_from(&self.secrets);
     }
 
@@ -109,6 +113,7 @@ impl FaultyNetwork {
             tail_entries: 10_000,
             decoders: BTreeMap::new(),
             max_feature_level: None,
+            comparisons: None,
             secrets: None,
             max_delivered_bytes: usize::MAX,
             max_sent_bytes: usize::MAX,

@@ -3,6 +3,7 @@
 
 mod changes;
 mod cluster;
+mod comparisons;
 mod datagrams;
 mod deadlines;
 mod fast_paths;

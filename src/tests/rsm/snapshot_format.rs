@@ -274,6 +274,7 @@ fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
                 voters: 3,
                 is_voter: true,
                 digest,
+                cost_us: None,
             };
             rsm.apply(Index(index), Term(1), &operation::digest(&report), &mut Vec::new());
         }

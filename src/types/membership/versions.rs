@@ -34,7 +34,8 @@ const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
 /// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
-/// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures.
+/// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures, and
+/// routine comparisons (`engine::legacy`).
 pub const FEATURE_LEVEL: u32 = 4;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 3;

@@ -1,0 +1,66 @@
+//! Decides when the leader compares the states without a request: some time after a change, and
+//! only so often that hashing takes a hundredth of the time of the slowest member.
+//!
+//! Each node keeps the schedule, so a new leader continues it.
+
+use crate::types::ids::Time;
+
+/// Default time between a change of the state and its comparison, in microseconds.
+const DEFAULT_DELAY_US: u64 = 30_000_000;
+/// The minimum time between two comparisons, as a multiple of the time for hashing.
+const PAUSE_FACTOR: u64 = 100;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ComparisonSettings {
+    /// Time between a change of the state and its comparison, in microseconds.
+    pub(crate) delay_us: u64,
+    /// See `Comparison::is_binding`.
+    pub(crate) is_binding: bool,
+}
+
+impl ComparisonSettings {
+    /// `every_us` is the value of the key `compare_every_ms`, in microseconds.
+    pub(crate) fn new(every_us: Option<u64>) -> ComparisonSettings {
+        let delay_us = every_us.unwrap_or(DEFAULT_DELAY_US);
+        ComparisonSettings { delay_us, is_binding: every_us.is_some() }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    /// The index of the newest command and the cluster time. Comparisons change neither.
+    version: (u64, u64),
+    /// The first change after the last comparison.
+    changed_at: Option<Time>,
+    compared_at: Time,
+    /// The longest time that a member has needed for the last comparison, in microseconds.
+    cost_us: u64,
+}
+
+impl Schedule {
+    pub(super) fn on_applied(&mut self, newest_command: u64, time_us: u64, now: Time) {
+        if std::mem::replace(&mut self.version, (newest_command, time_us)) != self.version {
+            self.changed_at.get_or_insert(now);
+        }
+    }
+
+    /// Records that a comparison of the current state has started.
+    pub(super) fn on_comparison(&mut self, now: Time) {
+        (self.changed_at, self.compared_at, self.cost_us) = (None, now, 0);
+    }
+
+    pub(super) fn is_changed(&self) -> bool {
+        self.changed_at.is_some()
+    }
+
+    pub(super) fn on_cost(&mut self, cost_us: u64) {
+        self.cost_us = self.cost_us.max(cost_us);
+    }
+
+    /// Returns when to start the next comparison. `None` if the state has not changed.
+    pub(super) fn due_at(&self, settings: ComparisonSettings) -> Option<Time> {
+        let pause_us = self.cost_us.saturating_mul(PAUSE_FACTOR);
+        let pause_end = Time(self.compared_at.0.saturating_add(pause_us));
+        Some(self.changed_at?.plus(settings.delay_us).max(pause_end))
+    }
+}
