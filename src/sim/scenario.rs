@@ -111,8 +111,8 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
-    /// Returns the default comparisons of the states, or frequent ones for some seeds. Those of the
-    /// state machines of users are never binding, because equal states may have different snapshots.
+    /// Returns the default comparisons of the states, or frequent ones for some seeds. They are
+    /// never binding for a user's state machine, because equal states may have different snapshots.
     pub(super) fn comparisons(&self) -> ComparisonSettings {
         let default = ComparisonSettings::new(None);
         match (&self.load, self.seed % 10) {

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
 use kontiki::{
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, ask, until, while_repeating};
+use crate::common::{Cluster, ClusterBuilder, ask, ms, until, while_repeating};
 use crate::typed_checks::has_snapshot;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -230,7 +230,10 @@ impl StateMachine for Gated {
     fn state_view(&self) -> Result<StateView, BoxError> {
         let gate = Arc::clone(&self.gate);
         self.views.fetch_add(1, Ordering::Relaxed);
-        Ok(Box::new(move |_| Ok(drop(gate.read()))))
+        Ok(Box::new(move |_| {
+            drop(gate.read());
+            Ok(())
+        }))
     }
 }
 
@@ -257,6 +260,46 @@ fn a_comparison_that_starts_while_the_nodes_hash_checks_them() {
             assert_eq!(reply.value["unchecked"], json!([]));
         }
     }
+}
+
+/// Records when it hashes its state, and needs this time for it.
+struct Slow(Duration, Arc<Mutex<Vec<Instant>>>);
+
+impl StateMachine for Slow {
+    fn apply(&mut self, _: &Entry) -> Value {
+        Value::Null
+    }
+    fn query(&self, _: &Value) -> Value {
+        Value::Null
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+    fn digest(&self) -> Option<u64> {
+        self.1.lock().expect("no panic").push(Instant::now());
+        std::thread::sleep(self.0);
+        Some(0)
+    }
+}
+
+/// Only the learner is slow. The ticks change the state all the time.
+#[test]
+fn the_slowest_member_determines_the_time_between_comparisons() {
+    let times = Arc::<Mutex<Vec<Instant>>>::default();
+    let shared = Arc::clone(&times);
+    let machine = move |name: &str| match name {
+        "node0" => Slow(ms(0), Arc::default()),
+        _ => Slow(ms(30), Arc::clone(&shared)),
+    };
+    let keys = json!({"failure_timeout_ms": 20_000, "compare_every_ms": 100, "tick_ms": 20});
+    let builder = ClusterBuilder::voters(1).learners(1).keys(keys);
+    let _cluster = builder.configure(move |config| config.state_machine(machine.clone())).start();
+    until("three comparisons", || times.lock().expect("no panic").len() >= 3);
+    let times = times.lock().expect("no panic");
+    assert!(times[2] - times[0] > ms(3_000), "{times:?}");
 }
 
 /// Its state changes if a command contains the name of its node.

@@ -207,7 +207,8 @@ fn each_copy_of_a_backup_creates_another_cluster() {
     drop(nodes);
 
     let (node0, _old_member) = (start(&cluster, 0, &second), start(&cluster, 1, &first));
-    assert_eq!(state(&node0)["values"], json!(1));
+    // The node refuses queries, because it sees the other cluster.
+    until("the state of the backup", || ask(&node0, Request::local(&())).value["values"] == 1);
     let added = node0.client_request(cluster.add_request(1)).expect("the node runs").wait();
     let error = added.expect_err("node1 has the log of the first cluster");
     assert!(error.to_string().contains("another cluster"), "{error}");

@@ -141,7 +141,7 @@ fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {
     }
     let remote = remote(&cluster, 0);
     let claim = SharedClient::remote(&remote).lock("lock").try_acquire().wait();
-    assert_names_remedy(claim.err().expect("no lock"));
+    assert_names_remedy(claim.expect_err("no lock"));
     remote.backup(cluster.folder(0).with_extension("backup"), |_, _| {}).expect("a backup");
 
     // Two of three voters are enough, although the third one still runs.
@@ -149,7 +149,7 @@ fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {
     remote.client_request(cluster.add_request(1)).and_then(|it| it.wait()).expect("added");
     wait_ready(&cluster, 0..2);
     assert!(member(&cluster, 1).lock("lock").acquire().wait().is_ok());
-    assert_names_remedy(member(&cluster, 2).lock("lock").acquire().wait().err().expect("no lock"));
+    assert_names_remedy(member(&cluster, 2).lock("lock").acquire().wait().expect_err("no lock"));
 }
 
 /// Pitfall: second-cluster.
@@ -172,9 +172,7 @@ fn a_restored_node_serves_alone_and_loses_its_locks_when_a_second_one_starts() {
     let guards = [0, 1, 2].map(|it| clients[it].lock(names[it]).acquire().wait().expect("a lock"));
 
     cluster.restart(1);
-    assert_names_remedy(
-        member(&cluster, 1).lock("member").acquire().wait().err().expect("no lock"),
-    );
+    assert_names_remedy(member(&cluster, 1).lock("member").acquire().wait().expect_err("no lock"));
     for (guard, name) in guards.iter().zip(names) {
         until(&format!("the loss of the lock {name}"), || !guard.is_held());
     }
@@ -348,6 +346,20 @@ fn a_member_of_the_old_cluster_with_a_newer_program_stops_no_node() {
     wait_ready(&cluster, 0..2);
     ask(cluster.node(1), json!("after"));
     until("the split", || split_from(&cluster, 2).is_some());
+}
+
+/// The config file still names the stray node.
+#[test]
+fn a_removed_member_with_a_cluster_of_its_own_does_not_stop_the_last_voter() {
+    let mut cluster = voters(2, "shrunk").durable().tally().start();
+    cluster.commit_everywhere(0, json!("before"));
+    ask(cluster.node(0), Request::remove_member("shrunk1"));
+    cluster.drop_node(1);
+    restore_own_export(&cluster, 1);
+    cluster.restart(1);
+    warning(&cluster, 0, "belongs to another cluster");
+    ask(cluster.node(0), json!("after"));
+    wait_ready(&cluster, [0]);
 }
 
 /// The stray node leads a cluster of its own, and its config file names the other node.

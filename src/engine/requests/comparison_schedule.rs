@@ -1,5 +1,5 @@
-//! Decides when the leader compares the states without a request: some time after a change, and
-//! only so often that hashing takes a hundredth of the time of the slowest member.
+//! Decides when the leader compares the states without a request: some time after a change.
+//! Hashing takes at most a hundredth of the time of the slowest member.
 //!
 //! Each node keeps the schedule, so a new leader continues it.
 
