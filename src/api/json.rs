@@ -87,14 +87,15 @@ enum RequestErrorJson {
     Unknown,
 }
 
-/// Writes the public fields except for `entry`, and `health`, `has_rejoined` and
-/// `failure_tolerance`. A duration is a number of seconds, and its key ends with `_seconds`.
+/// Writes the public fields except for `entry`, and `health`, `has_rejoined`, `failure_tolerance`
+/// and `different_states`. A duration is a number of seconds, and its key ends with `_seconds`.
 impl Serialize for Status {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut json = StatusJson::serialize(self, ToValue).map_err(ser::Error::custom)?;
         json["health"] = json!(self.health());
         json["has_rejoined"] = json!(self.has_rejoined());
         json["failure_tolerance"] = json!(self.failure_tolerance());
+        json["different_states"] = json!(self.different_states());
         json.serialize(serializer)
     }
 }
@@ -174,7 +175,9 @@ mod tests {
     #[test]
     fn a_status_has_the_json_of_the_release() {
         let status = Status::from_remote_json(&released_status()).expect("a valid status");
-        assert_eq!(status.to_remote_json(), released_status());
+        let mut expected = released_status();
+        expected["public"]["different_states"] = json!(1);
+        assert_eq!(status.to_remote_json(), expected);
     }
 
     #[test]

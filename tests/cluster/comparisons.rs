@@ -302,6 +302,20 @@ fn the_slowest_member_determines_the_time_between_comparisons() {
     assert!(times[2] - times[0] > ms(3_000), "{times:?}");
 }
 
+/// The ticks wait for the state machine of the leader, which is otherwise a reason to hand over.
+#[test]
+fn a_leader_keeps_its_role_while_it_hashes() {
+    let machine = |name: &str| Slow(ms(if name == "node0" { 7_000 } else { 0 }), Arc::default());
+    let keys =
+        json!({"failure_timeout_ms": 20_000, "tick_ms": 20, "election_timeout_ms": [1_000, 1_500]});
+    let builder = ClusterBuilder::voters(3).keys(keys);
+    let cluster = builder.configure(move |config| config.state_machine(machine)).start();
+    ask(cluster.node(0), Request::transfer_leadership("node0"));
+    let term = cluster.status_of(0).term;
+    ask(cluster.node(1), Request::compare_states());
+    assert_eq!(cluster.status_of(1).term, term);
+}
+
 /// Its state changes if a command contains the name of its node.
 struct Untyped {
     state: String,

@@ -101,7 +101,7 @@ fn restored_on_each_node(prefix: &str) -> Cluster {
     let mut cluster = voters(3, prefix).durable().configure(machine).start();
     member(&cluster, 0).counter("before").add(1).wait().expect("a value");
     let index = cluster.status_of(0).applied_index;
-    cluster.wait_entry(0..3, index);
+    until("the entry", || (0..3).all(|it| cluster.status_of(it).applied_index >= index));
     (0..3).for_each(|node_index| cluster.drop_node(node_index));
     (0..3).for_each(|node_index| restore_own_export(&cluster, node_index));
     cluster
