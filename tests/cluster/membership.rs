@@ -368,7 +368,9 @@ fn node_of_another_cluster_is_rejected() {
     let reason = rejection_reason(cluster.node(0), Request::add_member(name, at));
     assert!(reason.starts_with(&format!("{name} at {at} belongs to another cluster")), "{reason}");
     assert_eq!(cluster.status_of(0).members.len(), 1);
-    ask(&foreign, json!("still elsewhere"));
+    // Its config file names a voter of the first cluster, so it refuses commands.
+    until("its own state", || ask(&foreign, Request::local(&())).value == "elsewhere");
+    ask(cluster.node(0), json!("still here"));
     // With an empty folder, the node can join any cluster.
     drop(foreign);
     std::fs::remove_dir_all(folder.path().join(name)).expect("an existing folder");
