@@ -23,7 +23,8 @@ pub(super) struct Fingerprint(u32);
 
 impl Fingerprint {
     pub fn of(command: &[u8]) -> Fingerprint {
-        let Hash(hash) = serde_json::from_slice(command).unwrap_or_else(|_| Kind::Bytes.of(command));
+        let Hash(hash) =
+            serde_json::from_slice(command).unwrap_or_else(|_| Kind::Bytes.of(command));
         Fingerprint(hash as u32)
     }
 
@@ -139,7 +140,10 @@ mod tests {
 
     #[test]
     fn a_retry_may_order_and_spell_its_fields_differently() {
-        assert_eq!(of(r#"{"Put":{"a":1,"b":[1,2]}}"#), of(r#"{"Put": {"b": [1.0, 2], "\u0061": 1}}"#));
+        assert_eq!(
+            of(r#"{"Put":{"a":1,"b":[1,2]}}"#),
+            of(r#"{"Put": {"b": [1.0, 2], "\u0061": 1}}"#)
+        );
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
-use super::fingerprint::{Fingerprint, FINGERPRINT_BYTES};
+use super::fingerprint::{FINGERPRINT_BYTES, Fingerprint};
 use super::record_queue::{Position, RecordQueue};
 use super::reply_encoding::{put_reply, read_reply, take_reply};
 use super::value_cache::ValueCache;

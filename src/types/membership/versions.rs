@@ -36,7 +36,8 @@ const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
 /// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures, the
 /// fingerprints of commands in version 10 of the replicated state (`rsm::fingerprint`), the refusal
-/// of unknown fields (`encoding::fields`), and the time of creation in memberships.
+/// of unknown fields (`encoding::fields`), the time of creation in memberships, and routine
+/// comparisons (`engine::legacy`).
 pub const FEATURE_LEVEL: u32 = 4;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 3;
