@@ -354,7 +354,8 @@ fn new_cluster(cx: &mut Context, members: Vec<Member>, now: Time) -> Join {
     let is_complete = known == members.voters().count();
     assert!(is_complete || cx.config.bootstrap_by_majority, "voters are missing: {members:?}");
     let versions = common_versions(cx, &members, now).expect("the voters are verified");
-    let record = Membership { versions, ..members }.created_at(cx.config.unix_start_us);
+    let unix_time_us = cx.config.unix_start_us.map_or(0, |start| start.saturating_add(now.0));
+    let record = Membership { versions, ..members }.created_at(unix_time_us);
     Join { cluster, record: Some(record) }
 }
 

@@ -19,8 +19,9 @@ pub struct ClusterConfig {
     /// The log that this node has lost, if it is known. The node waits for the members in this log.
     /// If they were added later, its config file may name none of them.
     pub lost_log: Option<LogSummary>,
-    /// The Unix time at the time 0 of this node, in microseconds. A new cluster records it.
-    pub unix_start_us: u64,
+    /// The Unix time at the time 0 of this node, in microseconds. A new cluster records the time
+    /// of its creation.
+    pub unix_start_us: Option<u64>,
     /// The name of the cluster. Nodes whose configs contain different names ignore each other.
     pub cluster_name: Option<String>,
     pub versions: SupportedVersions,

@@ -231,7 +231,10 @@ impl Splits {
         }
         let was_reported = stranger.is_persistent();
         stranger.last_at = now;
-        if matches!(message, Message::Hello(hello) if hello.leads_recipient) {
+        // A node with another name has only got the address of that voter.
+        if let Message::Hello(hello) = message
+            && hello.led_voter.as_ref().is_some_and(|name| members.named(name).is_some())
+        {
             stranger.claimed_at = Some(now);
         }
         let name = &stranger.name;
@@ -288,7 +291,10 @@ fn is_clearly_real(cx: &Context, members: &Membership, foreign: &[String], outsi
         let is_voter = member.is_voter() || in_file().any(|node| node.name == member.name);
         is_voter && !foreign.contains(&member.name)
     });
-    own.count() > outside && 2 * foreign.len() <= in_file().count()
+    // With half of the file each, two restored clusters would both serve. Only the original one still
+    // has the others as members.
+    let wins_tie = foreign.iter().all(|name| members.named(name).is_some());
+    own.count() > outside && 2 * foreign.len() < in_file().count() + usize::from(wins_tie)
 }
 
 /// Returns whether a message may count as one of a cluster with the name in this node's config.

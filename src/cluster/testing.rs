@@ -13,7 +13,7 @@ impl ClusterConfig {
             own,
             others,
             lost_log: None,
-            unix_start_us: 0,
+            unix_start_us: None,
             cluster_name: None,
             versions: SupportedVersions::default(),
             max_feature_level: None,

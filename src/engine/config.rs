@@ -69,7 +69,7 @@ impl EngineConfig {
                 own,
                 others,
                 lost_log: None,
-                unix_start_us: 0,
+                unix_start_us: None,
                 cluster_name: settings.cluster_name.clone(),
                 versions: SupportedVersions {
                     program: config.effective_program_version(),

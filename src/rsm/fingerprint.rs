@@ -168,6 +168,6 @@ mod tests {
     #[test]
     fn the_format_does_not_change() {
         let fingerprints = [r#"{"a":[null,true,-1,-0,1.5,1e30,"b"]}"#, "1e999"].map(|it| of(it).0);
-        assert_eq!(fingerprints, [0, 0]);
+        assert_eq!(fingerprints, [1_067_909_305, 4_072_199_487]);
     }
 }

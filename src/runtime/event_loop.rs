@@ -153,7 +153,7 @@ impl<'a> EventLoop<'a> {
             receive_buffer_bytes,
         )?;
         engine_config.cluster.lost_log = lost_log;
-        engine_config.cluster.unix_start_us = super::clock::unix_time_us();
+        engine_config.cluster.unix_start_us = Some(super::clock::unix_time_us());
         engine_config.cluster.machine_kind = machine_kind;
         let forwarded_check = ForwardedCheck::default();
         engine_config.cluster.decoder = check.map(|check| forwarded_check.decoder(check, config));

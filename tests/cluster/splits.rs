@@ -123,6 +123,19 @@ fn assert_names_remedy(error: impl ToString) {
     assert!(text.contains("is split") && text.contains("kontiki add"), "{text}");
 }
 
+/// The other half could do the same.
+#[test]
+fn a_restored_half_of_the_file_does_not_become_real_by_a_new_voter() {
+    let mut cluster = voters(2, "half").durable().start();
+    cluster.commit_everywhere(0, json!(1));
+    (0..2).for_each(|node_index| cluster.drop_node(node_index));
+    (0..2).for_each(|node_index| restore_own_export(&cluster, node_index));
+    (0..2).for_each(|node_index| cluster.restart(node_index));
+    cluster.add_voter(0);
+    let error = cluster.node(0).client_request(json!(2)).expect("a request").wait();
+    assert_names_remedy(error.expect_err("a refusal"));
+}
+
 /// Pitfall: second-cluster.
 #[test]
 fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {

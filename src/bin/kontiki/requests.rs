@@ -94,8 +94,9 @@ impl Session {
             )));
         }
         if names("equal").is_empty() {
-            let reason = "nothing was compared: most voters are late, have no state machine, or \
-                          have another program version; try again if they are late";
+            let reason = "nothing was compared: most voters are late, have no state machine, \
+                          have another program version, or cannot save their state. Their logs \
+                          show which; try again if they are late";
             return Err(Failure::NothingChanged(reason.into()));
         }
         if !names("unchecked").is_empty() {

@@ -326,7 +326,7 @@ pub fn new_hello(cx: &Context, to: NodeInstance, challenge: u64, answer: u64) ->
         wants_return: cx.config.is_worker && cx.application.is_none() && may_be_unknown,
         refusal: None,
         machine_kind: cx.machines().kind().map(str::to_string),
-        leads_recipient: false,
+        led_voter: None,
     }
 }
 
@@ -348,8 +348,9 @@ pub fn challenge_peers(cx: &mut Context, resumed_at: Time, now: Time) {
         let challenge = cx.peers.challenge(position, address, &mut cx.raft.random().secure);
         let name = &cx.peers.peers()[position].node.name;
         let member = cx.members().and_then(|members| members.named(name));
-        let leads_recipient = cx.raft.leads() && member.is_some_and(Member::is_voter);
-        let hello = Hello { leads_recipient, ..new_hello(cx, NodeInstance::ANYONE, challenge, 0) };
+        let is_led = cx.raft.leads() && member.is_some_and(Member::is_voter);
+        let led_voter = is_led.then(|| name.clone());
+        let hello = Hello { led_voter, ..new_hello(cx, NodeInstance::ANYONE, challenge, 0) };
         cx.send_to_address(address, NodeInstance::ANYONE, Message::Hello(hello));
     }
     cx.outbox.ready.lookups.extend(cx.peers.lookups_due(policy, now));

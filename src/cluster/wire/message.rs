@@ -197,8 +197,8 @@ pub struct Hello {
     pub refusal: Option<JoinRefusal>,
     /// The type of the sender's state machine (`machines`). It has at most `MAX_KIND_BYTES`.
     pub machine_kind: Option<String>,
-    /// Whether the sender leads a cluster that has a voter at the recipient's address (`splits`).
-    pub leads_recipient: bool,
+    /// If the sender leads, the name of its voter at the recipient's address (`splits`).
+    pub led_voter: Option<String>,
 }
 
 /// Maximum length of `Hello::machine_kind`. Each `Hello` must fit into the shortest datagram.

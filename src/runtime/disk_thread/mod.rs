@@ -1016,7 +1016,8 @@ mod tests {
     #[test]
     fn a_busy_log_thread_writes_marks() {
         let files = SimFiles::new();
-        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 1 << 20);
+        // A fast machine fills a smaller segment before the first mark.
+        let opened = Wal::open_sized(files.clone(), "node0", NodeId(7), 1 << 24);
         let (mut wal, _) = opened.expect("a new log");
         let has_mark = || {
             let segment = files.content("log-1").expect("a segment");

@@ -76,6 +76,10 @@ impl Delays {
         self.by_lock.range::<str, _>((from, Bound::Unbounded)).next().map(|(name, _)| name)
     }
 
+    pub fn longest_ms(&self) -> u64 {
+        self.by_lock.values().map(|delay| delay.length_ms).max().unwrap_or(0)
+    }
+
     /// Ends the session of a member that owns these locks. Must precede their next grants.
     pub fn end_session(
         &mut self,

@@ -90,6 +90,8 @@ impl Shared {
             self.on_cluster_restore(Duration::from_micros(created_us));
         }
         if is_restored {
+            // A backup in an old format shows its leases only through the delays of their locks.
+            self.origin.on_limit(self.delays.longest_ms());
             self.origin.start_delay(&mut self.journal);
         }
     }

@@ -115,7 +115,7 @@ impl SimWorld {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
-                unix_start_us: 1_800_000_000_000_000,
+                unix_start_us: Some(1_800_000_000_000_000),
                 max_feature_level,
                 priority: node.priority,
                 tags: tag.into_iter().collect(),

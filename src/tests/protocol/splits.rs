@@ -11,10 +11,10 @@ fn hello(name: &str) -> Message {
     Message::Hello(Hello { name: name.to_string(), challenge: 7, ..Hello::default() })
 }
 
-/// Returns the challenge of a leader that counts the recipient among its voters.
-fn hello_of_leader(name: &str) -> Message {
-    let (name, led) = (name.to_string(), Term(1));
-    Message::Hello(Hello { name, led, leads_recipient: true, challenge: 7, ..Hello::default() })
+/// Returns the challenge of a leader that expects this voter at the recipient's address.
+fn hello_of_leader(voter: &str) -> Message {
+    let (name, led, led_voter) = ("x".to_string(), Term(1), Some(voter.to_string()));
+    Message::Hello(Hello { name, led, led_voter, challenge: 7, ..Hello::default() })
 }
 
 fn heartbeat() -> Message {
@@ -62,9 +62,10 @@ fn a_stranger_causes_only_a_warning_unless_it_leads_the_only_voter() {
     for (voters, message, warnings) in [
         (1, hello("x"), 1),
         (1, heartbeat(), 1),
+        (1, hello_of_leader("former"), 1),
         (3, hello("x"), 0),
         (3, heartbeat(), 1),
-        (3, hello_of_leader("x"), 1),
+        (3, hello_of_leader("a"), 1),
     ] {
         let (mut world, _) = World::bootstrapped(Plan::voters(voters));
         receive_from_stranger(&mut world, &message, 3);

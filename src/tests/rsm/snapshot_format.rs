@@ -207,7 +207,7 @@ fn fingerprints_and_refusals_match_the_documented_format() {
     step(&mut rsm, 1, &with_id(1, 2, "b", 6));
     let slots = [&[3, 2, 1, 0, 4, 1, 0, 4, 1][..], &[0xff; 9], &[1]].concat();
     let ids = [0, 2, 1, b'a', 2, 1, 0, 0, 1, b'b', 4, 1, 0];
-    let fingerprint = [0, 1, 176, 31, 162, 93, 176, 25];
+    let fingerprint = [176, 31, 162, 93];
     let end = [&slots[..], &[0], &ids, &fingerprint, &[0]].concat();
     let mut bytes = snapshot(&rsm);
     assert_eq!((bytes[0], &bytes[bytes.len() - end.len()..]), (10, &end[..]));

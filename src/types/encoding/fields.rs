@@ -2,21 +2,25 @@
 //! them, so an old version of a program would apply another command than the new one.
 //!
 //! `serde_ignored` sees each dropped field of a plain type (`plain`). In other types, serde drops them
-//! from a copy of the input. So a field is a *suspect* if the decoded command does not write it again.
-//! A suspect may also be an alias, or have `skip_serializing_if`. It is unknown only if the type
-//! accepts both a number and a text there, and neither changes the command.
+//! from a copy of the input. So a field is a *suspect* if the decoded command writes its name less often
+//! than the input has it. A suspect may also be an alias, or have `skip_serializing`. It is unknown only
+//! if it can be repeated, with a number and with a text, and neither changes the command.
+//!
+//! All nodes must reach the same result. So nothing depends on the order in which a set is written.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
-use serde_json::{Error, Result, Value, json};
+use serde_json::{Error, Map, Result, Value, json};
 
 use super::plain::is_plain;
 use super::shape::{Ordered, inspect};
 
 /// Maximum number of suspects that are tested in a command. Each test decodes the whole command.
 const MAX_SUSPECTS: usize = 32;
+/// Marks the place of a suspect, because a `Value` cannot repeat a field.
+const PLACEHOLDER: &str = "\0kontiki.suspect\0";
 
 /// Fails if the JSON is no `T`, or has a field that `T` does not know.
 pub(crate) fn decode_all<T: Serialize + DeserializeOwned>(json: &str) -> Result<T> {
@@ -37,20 +41,35 @@ pub(crate) fn decode_all<T: Serialize + DeserializeOwned>(json: &str) -> Result<
 fn unknown_field<T: Serialize + DeserializeOwned>(json: &str, command: &T) -> Option<String> {
     let written = serde_json::to_string(command).ok().filter(|written| written != json)?;
     let input: Value = serde_json::from_str(json).ok()?;
+    let written: Value = serde_json::from_str(&written).ok()?;
+    let mut surplus = BTreeMap::<Vec<&str>, isize>::new();
+    for (json, count) in [(&input, 1), (&written, -1)] {
+        let mut add = |path: &[_], _: &_| *surplus.entry(names(path)).or_default() += count;
+        visit_fields(json, &mut Vec::new(), &mut add);
+    }
+    // Objects with the same fields in the same list need only one test.
     let mut suspects = BTreeMap::new();
-    find_suspects(&input, &serde_json::from_str(&written).ok()?, &mut Vec::new(), &mut suspects);
+    visit_fields(&input, &mut Vec::new(), &mut |path, object| {
+        if surplus[&names(path)] > 0 && suspects.len() < MAX_SUSPECTS {
+            let kind = (names(path), Vec::from_iter(object.keys()));
+            suspects.entry(kind).or_insert_with(|| path.to_vec());
+        }
+    });
     let digest = |command: &T| inspect(command, Ordered::Tuples).ok().map(|shape| shape.digest);
-    let has_no_effect = |path: &[Step<'_>], replacement: Value| {
+    let is_unknown = |name: &str, path: &[Step<'_>]| {
         let mut changed = input.clone();
         *path.iter().fold(&mut changed, |value, step| match *step {
             Step::Field(name) => &mut value[name],
             Step::Element(position) => &mut value[position],
-        }) = replacement;
-        serde_json::from_str(&changed.to_string()).is_ok_and(|it| digest(&it) == digest(command))
+        }) = json!(PLACEHOLDER);
+        let (changed, placeholder) = (changed.to_string(), json!(PLACEHOLDER).to_string());
+        ["7", r#""?""#].iter().all(|value| {
+            let probe = changed.replace(&placeholder, &format!("{value},{}:{value}", json!(name)));
+            serde_json::from_str(&probe).is_ok_and(|it| digest(&it) == digest(command))
+        })
     };
-    let is_unknown = |path: &[Step<'_>]| [json!(7), json!("?")].map(|it| has_no_effect(path, it));
-    let (names, _) = suspects.iter().find(|(_, path)| is_unknown(path) == [true; 2])?;
-    names.last().map(|name| name.to_string())
+    let mut suspects = suspects.iter().filter_map(|((names, _), path)| Some((names.last()?, path)));
+    suspects.find(|(name, path)| is_unknown(name, path)).map(|(name, _)| name.to_string())
 }
 
 #[derive(Clone, Copy)]
@@ -59,29 +78,24 @@ enum Step<'a> {
     Element(usize),
 }
 
-/// Adds the paths of the fields that `written` lacks, by their names. So a field counts once for all
-/// elements of a list.
-fn find_suspects<'a>(
-    input: &'a Value,
-    written: &Value,
+fn names<'a>(path: &[Step<'a>]) -> Vec<&'a str> {
+    let name = |step: &Step<'a>| if let Step::Field(name) = step { Some(*name) } else { None };
+    path.iter().filter_map(name).collect()
+}
+
+/// Calls a function with the path of each field, and with its object.
+fn visit_fields<'a>(
+    json: &'a Value,
     path: &mut Vec<Step<'a>>,
-    suspects: &mut BTreeMap<Vec<&'a str>, Vec<Step<'a>>>,
+    visit: &mut impl FnMut(&[Step<'a>], &'a Map<String, Value>),
 ) {
-    let fields = input.as_object().into_iter().flatten();
-    let fields = fields.map(|(name, value)| (Step::Field(name), value, written.get(name)));
-    let elements = input.as_array().into_iter().flatten().enumerate();
-    let elements = elements.map(|(at, value)| (Step::Element(at), value, written.get(at)));
-    for (step, value, written) in fields.chain(elements) {
+    let fields = json.as_object().into_iter().flatten();
+    let fields = fields.map(|(name, value)| (Step::Field(name), value));
+    let elements = json.as_array().into_iter().flatten().enumerate();
+    for (step, value) in fields.chain(elements.map(|(at, value)| (Step::Element(at), value))) {
         path.push(step);
-        if let (Step::Field(_), None, 0..MAX_SUSPECTS) = (step, written, suspects.len()) {
-            let names = path.iter().filter_map(|step| match step {
-                Step::Field(name) => Some(*name),
-                Step::Element(_) => None,
-            });
-            suspects.entry(names.collect()).or_insert_with(|| path.clone());
-        }
-        // The fields of an alias are suspects, too.
-        find_suspects(value, written.unwrap_or(&Value::Null), path, suspects);
+        json.as_object().into_iter().for_each(|object| visit(path, object));
+        visit_fields(value, path, visit);
         path.pop();
     }
 }
@@ -166,6 +180,31 @@ mod tests {
         check::<Vec<Untagged>>(r#"[{"any":1},{"order":{FIELDS}}]"#);
         check::<Flattened>("{FIELDS}");
         assert!(decode_all::<Internal>(r#"{"type":"Unit","fee":30}"#).is_err());
+    }
+
+    #[test]
+    fn the_order_of_a_set_does_not_change_the_result() {
+        #[derive(PartialEq, Eq, Hash, Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        enum Right {
+            Read { path: u8 },
+            Admin { level: u8 },
+        }
+        let json = r#"[{"type":"Read","path":1},{"type":"Admin","level":1,"path":1}]"#;
+        assert!((0..50).all(|_| decode_all::<HashSet<Right>>(json).is_err()));
+    }
+
+    #[test]
+    fn a_former_field_of_any_type_is_known() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        enum Command {
+            Put {
+                #[serde(default, skip_serializing, rename = "meta")]
+                _meta: Value,
+            },
+        }
+        decode_all::<Command>(r#"{"type":"Put","meta":1}"#).unwrap();
     }
 
     #[test]

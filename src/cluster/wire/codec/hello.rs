@@ -20,7 +20,7 @@
 //!    10  refusal       1 reason. Unknown reasons are skipped
 //!    11  return        no content; present if `wants_return` is true
 //!    12  machine kind  UTF-8
-//!    13  leader        no content; present if `leads_recipient` is true
+//!    13  led voter     UTF-8
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -95,7 +95,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (REFUSAL, refusal.as_ref().map(|byte| &byte[..])),
         (RETURN, hello.wants_return.then_some(&[][..])),
         (MACHINE_KIND, hello.machine_kind.as_ref().map(String::as_bytes)),
-        (LEADER, hello.leads_recipient.then_some(&[][..])),
+        (LEADER, hello.led_voter.as_ref().map(String::as_bytes)),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -141,7 +141,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             REFUSAL => hello.refusal = JoinRefusal::ALL.get(usize::from(extension.u8()?)).copied(),
             RETURN => hello.wants_return = true,
             MACHINE_KIND => hello.machine_kind = Some(take_text(&mut extension, MAX_KIND_BYTES)?),
-            LEADER => hello.leads_recipient = true,
+            LEADER => hello.led_voter = Some(take_text(&mut extension, MAX_NAME_BYTES)?),
             _ => continue,
         }
         extension.finish()?;
