@@ -13,7 +13,7 @@ fn hello(name: &str) -> Message {
 
 /// Returns the challenge of a leader that expects this voter at the recipient's address.
 fn hello_of_leader(voter: &str) -> Message {
-    let (name, led, led_voter) = ("x".to_string(), Term(1), Some(voter.to_string()));
+    let (name, led, led_voter) = ("x\ny".to_string(), Term(1), Some(voter.to_string()));
     Message::Hello(Hello { name, led, led_voter, challenge: 7, ..Hello::default() })
 }
 
@@ -44,9 +44,9 @@ fn a_stranger_gets_no_answer_and_counts_only_while_it_keeps_sending() {
     let (mut world, _) = World::bootstrapped(Plan::voters(1));
     world.sent = Some(Vec::new());
     for round in 1..=2 {
-        receive_from_stranger(&mut world, &hello_of_leader("x\ny"), 1);
+        receive_from_stranger(&mut world, &hello_of_leader("a"), 1);
         assert_eq!(split_from(&world), [""; 0]);
-        receive_from_stranger(&mut world, &hello_of_leader("x\ny"), 10);
+        receive_from_stranger(&mut world, &hello_of_leader("a"), 10);
         assert_eq!(split_from(&world), ["x\\ny"]);
         world.run_for(5_000 * MS);
         assert_eq!(split_from(&world), [""; 0]);
