@@ -19,15 +19,19 @@ const WORK: &str = "echo $$ > $1; while [ -e work -a -e $TESTS -a ! -e end ]; do
 const FAMILY: &str = "(trap '' TERM; setsid sh work orphan & sh work child & wait) &
     (trap '' TERM; setsid sh work daemon &); . ./work";
 const FAMILY_NAMES: [&str; 4] = ["command", "child", "orphan", "daemon"];
+/// Adds a line to the file `$1.log` for each SIGTERM and SIGUSR2. Unlike a command in the foreground,
+/// `wait` does not delay a trap, so two signals do not merge.
+const COUNT: &str = "for name in TERM USR2; do trap \"echo $name >> $1.log\" $name; done
+    echo $$ > $1; while [ -e work -a -e $TESTS -a ! -e end ]; do sleep 0.02 & wait $!; done";
 /// In seconds. It is for tests that wait for its end, and still lasts on a busy machine.
 const LEASE: u64 = 6;
 const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
 
-/// Returns a site with the scripts `work` and `script`.
+/// Returns a site with the scripts `work`, `count` and `script`.
 fn site_with(script: &str) -> Site {
     let site = Site::new();
-    for (name, text) in [("work", WORK), ("script", script)] {
+    for (name, text) in [("work", WORK), ("count", COUNT), ("script", script)] {
         fs::write(site.folder.path().join(name), text).expect("a new file");
     }
     site
@@ -45,8 +49,12 @@ fn with_default_signals(site: &Site) -> Command {
 
 /// Runs `script` under the lock, in a session without a terminal.
 fn spawn(site: &Site, lease: u64) -> Running {
+    spawn_with(site, &format!("--lease {lease}"))
+}
+
+fn spawn_with(site: &Site, flags: &str) -> Running {
     let mut command = with_default_signals(site);
-    let line = format!("exec \"$KONTIKI\" lock job --lease {lease} -- sh script command");
+    let line = format!("exec \"$KONTIKI\" lock job {flags} -- sh script command");
     Running(command.args(["setsid", "sh", "-c", &line]).spawn().expect("the program starts"))
 }
 
@@ -465,4 +473,69 @@ fn a_script_that_traps_its_own_signal_keeps_the_lock_for_its_child() {
     assert_taken(&site, 2);
     send(child, Signal::KILL);
     assert_ended_before_next_owner(&site, &[child]);
+}
+
+/// Returns the process and its descendants, parents first.
+fn tree_of(root: Pid) -> Vec<Pid> {
+    let entries = fs::read_dir("/proc").expect("a list of processes").flatten();
+    let ids = entries.filter_map(|it| Pid::from_raw(it.file_name().to_str()?.parse().ok()?));
+    let children = ids.filter(|id| stat(*id, 1) == Some(root.to_string()));
+    [root].into_iter().chain(children.flat_map(tree_of)).collect()
+}
+
+/// Requires that `count command` has received SIGTERM once in each of the rounds so far.
+#[track_caller]
+fn assert_terminated_once(site: &Site, kontiki: Pid, rounds: usize) {
+    site.wait_lines("command.log", 2 * rounds - 1);
+    // A duplicate would arrive before this signal.
+    send(kontiki, Signal::USR2);
+    assert_eq!(site.wait_lines("command.log", 2 * rounds), "TERM\nUSR2\n".repeat(rounds));
+}
+
+#[test]
+fn a_signal_to_each_process_reaches_the_command_once() {
+    with_and_without_terminal(COUNT, 600, |site, kontiki| {
+        pid_in(site, "command");
+        // As systemd does. A `sleep` may have ended by now.
+        for process in tree_of(kontiki) {
+            let _ = kill_process(process, Signal::TERM);
+        }
+        assert_terminated_once(site, kontiki, 1);
+        send(kontiki, Signal::TERM);
+        assert_terminated_once(site, kontiki, 2);
+    });
+}
+
+#[test]
+fn a_signal_to_the_holder_or_to_both_processes_reaches_the_command_once() {
+    with_and_without_terminal(COUNT, 600, |site, kontiki| {
+        let holder = holder(site);
+        send(holder, Signal::TERM);
+        assert_terminated_once(site, kontiki, 1);
+        // As `pkill -f 'lock job'` does.
+        send(kontiki, Signal::TERM);
+        send(holder, Signal::TERM);
+        assert_terminated_once(site, kontiki, 2);
+    });
+}
+
+#[test]
+fn a_signal_reaches_the_command_of_nested_locks_once() {
+    let script =
+        |prefix| format!("exec \"$KONTIKI\" lock inner --lease 600 -- {prefix} sh count $1");
+    let check = |site: &Site, kontiki| {
+        pid_in(site, "command");
+        send(kontiki, Signal::TERM);
+        assert_terminated_once(site, kontiki, 1);
+        kill_process_group(kontiki, Signal::TERM).expect("a running program");
+        assert_terminated_once(site, kontiki, 2);
+    };
+    with_and_without_terminal(&script(""), 600, check);
+    // On a terminal, both programs receive a signal to the group, and this command does not.
+    let site = site_with(&script("setsid"));
+    let _terminal = Terminal::run(&site, "", 600, "");
+    let kontiki = pid_in(&site, "kontiki");
+    check(&site, kontiki);
+    site.end_command();
+    until("the end of kontiki", || has_ended(kontiki));
 }

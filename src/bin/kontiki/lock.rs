@@ -24,7 +24,8 @@ Without --timeout, the wait for the lock has no limit as long as the cluster ans
 --try never waits for an owner, but it does wait for the lock delay after a failed member.
 
 A second process, lock-holder, holds the lock, so that one of the two survives to end the command.
-On a terminal, an idle sh shows whether a signal was sent to the whole job.
+One or two idle sh show whether the command has received a signal too, as from systemd, Ctrl-C or an
+outer kontiki lock. kontiki passes on only the other signals, after 0.1 s, so each arrives once.
 
 Signals and other events:
   SIGHUP, SIGINT, SIGQUIT,     The command and its descendants receive it. If it ends the command,

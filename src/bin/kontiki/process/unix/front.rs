@@ -1,20 +1,26 @@
 //! The process that the user has started. It passes signals to the holder, and ends the command if
 //! the holder dies.
 
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Child, Command, Stdio};
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use std::{io, iter, thread};
 
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, waitpid};
 use signal_hook::low_level::emulate_default_handler;
 
-use super::job::has_terminal;
 use super::role::Role;
-use super::signals::{GROUP_REPORT, Signals, TO_ALL, exit_code_after};
+use super::signals::{Caught, GROUP_REPORT, Signals, TO_ALL, exit_code_after};
 use super::tree::{self, Process};
+use super::witness::Witnesses;
 use crate::output::{Failure, Outcome};
 use crate::process::{FAILED, LOST, POLL_INTERVAL, exit_with};
+
+/// Time in which a sender reaches all its targets. systemd signals one process after the other, and
+/// `timeout` signals its child and then the group. Equal signals within this time count as one.
+const SENDING_TIME: Duration = Duration::from_millis(100);
+/// Maximum time that the holder needs to relay its copy of a signal that both processes have received.
+const RELAY_TIME: Duration = Duration::from_secs(2);
 
 pub fn run() -> Outcome {
     // After `exec kontiki`, the children of the shell are those of this process.
@@ -55,7 +61,8 @@ fn run_holder(strangers: &[Pid], received: &mut Vec<Signal>) -> io::Result<WaitS
     let holder = Pid::from_child(&Role::Holder.command().spawn()?);
     let mut signals = Signals::catch(&[])?;
     let send = |signal| _ = kill_process(holder, signal);
-    let mut witness = Witness::spawn();
+    let mut witnesses = Witnesses::spawn();
+    let mut received_directly_at = HashMap::new();
     loop {
         let first = signals.take();
         let status = waitpid(Some(holder), WaitOptions::NOHANG | WaitOptions::UNTRACED)?;
@@ -64,36 +71,55 @@ fn run_holder(strangers: &[Pid], received: &mut Vec<Signal>) -> io::Result<WaitS
             Some(status) => {
                 let rest = first.into_iter().chain(iter::from_fn(|| signals.take()));
                 received.extend(rest.map(|it| it.signal));
+                witnesses.end();
                 return Ok(status);
             }
             None => {}
         }
-        // `timeout` signals its child and then the group. After this pause, both count as one.
-        thread::sleep(POLL_INTERVAL);
-        let Some(first) = first else { continue };
-        let mut caught = Vec::from_iter(iter::once(first).chain(iter::from_fn(|| signals.take())));
-        caught.dedup_by_key(|it| it.signal);
-        let sent_to_group =
-            std::mem::replace(&mut witness, Witness::spawn()).and_then(Witness::end);
-        for caught in caught {
-            if !received.contains(&caught.signal) {
-                received.push(caught.signal);
+        // A witness that has ended by itself must be replaced, or it would hide a later signal.
+        if first.is_none() && !witnesses.has_one_ended() {
+            thread::sleep(POLL_INTERVAL);
+            continue;
+        }
+        thread::sleep(SENDING_TIME);
+        let mut caught = Vec::from_iter(first.into_iter().chain(iter::from_fn(|| signals.take())));
+        let report = std::mem::replace(&mut witnesses, Witnesses::spawn()).end();
+        for direct in caught.iter().filter(|it| it.sender != Some(holder)) {
+            received_directly_at.insert(direct.signal.as_raw(), Instant::now());
+        }
+        caught.retain(|it| {
+            let direct = received_directly_at.get(&it.signal.as_raw());
+            it.sender != Some(holder) || direct.is_none_or(|at| at.elapsed() >= RELAY_TIME)
+        });
+        let mut handled = Vec::new();
+        for Caught { signal, is_from_keyboard, .. } in caught {
+            if !received.contains(&signal) {
+                received.push(signal);
             }
             // A second signal would interrupt the cleanup that the first one has started.
-            if !caught.is_from_keyboard && sent_to_group != Some(caught.signal.as_raw()) {
-                send(caught.signal);
-            } else if TO_ALL.contains(&caught.signal) {
+            if handled.contains(&signal) || report.has_reached_each_process(signal) {
+                continue;
+            }
+            handled.push(signal);
+            if !is_from_keyboard && !report.has_reached_group(signal) {
+                send(signal);
+            } else if TO_ALL.contains(&signal) {
                 send(GROUP_REPORT);
-                send_outside_group(caught.signal, holder, strangers);
+                let excluded = strangers.iter().copied().chain(witnesses.ids()).collect();
+                send_outside_group(signal, holder, excluded);
             }
         }
     }
 }
 
 /// Sends a signal of this process's group to the descendants that have left it, as `timeout` does.
-fn send_outside_group(signal: Signal, holder: Pid, strangers: &[Pid]) {
+fn send_outside_group(signal: Signal, holder: Pid, mut excluded: Vec<Pid>) {
     let group = Process::read(getpid()).map(|it| it.group);
-    let descendants = tree::descendants(strangers).into_iter();
+    // The front of an inner `kontiki lock` in this group does the same for its own descendants.
+    let holders = tree::descendants(&excluded).into_iter().filter(|it| it.is_holder);
+    let fronts = holders.filter_map(|it| Process::read(Pid::from_raw(it.parent)?));
+    excluded.extend(fronts.filter(|it| Some(it.group) == group).map(|it| it.id));
+    let descendants = tree::descendants(&excluded).into_iter();
     for process in descendants.filter(|it| Some(it.group) != group && it.id != holder) {
         // A stopped process handles a signal only after it has continued.
         let _ = kill_process(process.id, signal).and(kill_process(process.id, Signal::CONT));
@@ -112,28 +138,5 @@ fn kill_descendants(strangers: &[Pid]) {
             let _ = kill_process(process.id, Signal::KILL);
         }
         thread::sleep(POLL_INTERVAL);
-    }
-}
-
-/// An idle process in the group that the front shares with the command on a terminal. The system
-/// does not report whether a signal was sent to the whole group, as by `kill %1`. But such a signal
-/// also ends the witness.
-struct Witness(Child);
-
-impl Witness {
-    fn spawn() -> Option<Witness> {
-        let mut command = Command::new("/bin/sh");
-        // The trap prevents a core dump. Its exit code is the number of the signal.
-        command.args(["-c", "trap 'exit 3' QUIT; read line; exit 0"]).env_clear();
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        has_terminal().then(|| command.spawn().ok().map(Witness))?
-    }
-
-    /// Ends the process. Returns the number of the signal that it has received, or 0.
-    fn end(mut self) -> Option<i32> {
-        let _ = kill_process(Pid::from_child(&self.0), Signal::CONT);
-        // This closes its input first.
-        let status = self.0.wait().ok()?;
-        status.signal().or(status.code())
     }
 }

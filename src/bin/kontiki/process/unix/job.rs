@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{io, iter, thread};
+use std::{io, iter, mem, thread};
 
 use rustix::fs::OFlags;
 use rustix::process::{
@@ -14,7 +14,7 @@ use rustix::process::{
 };
 
 use super::role::Role;
-use super::signals::{GROUP_REPORT, Signals, TO_ALL, TO_COMMAND, exit_code_after};
+use super::signals::{Caught, GROUP_REPORT, Signals, TO_ALL, TO_COMMAND, exit_code_after};
 use super::tree::{self, Process};
 use crate::output;
 use crate::process::POLL_INTERVAL;
@@ -45,7 +45,8 @@ impl Caller {
 
     /// Returns an exit code if the wait for the lock must end.
     pub fn interruption(&mut self) -> Option<u8> {
-        let signal = iter::from_fn(|| self.next_signal()).find(|it| *it != GROUP_REPORT);
+        let signal =
+            iter::from_fn(|| Some(self.next_signal()?.signal)).find(|it| *it != GROUP_REPORT);
         signal.or(self.has_died().then_some(Signal::KILL)).map(|it| exit_code_after(it.as_raw()))
     }
 
@@ -64,10 +65,10 @@ impl Caller {
         getppid() != Some(self.front)
     }
 
-    fn next_signal(&mut self) -> Option<Signal> {
-        let signal = self.signals.as_mut()?.take()?.signal;
-        self.has_stop_signal |= !TO_COMMAND.contains(&signal);
-        Some(signal)
+    fn next_signal(&mut self) -> Option<Caught> {
+        let caught = self.signals.as_mut()?.take()?;
+        self.has_stop_signal |= !TO_COMMAND.contains(&caught.signal);
+        Some(caught)
     }
 }
 
@@ -85,6 +86,8 @@ pub struct Job {
     /// A descendant that has outlived the command. It saves a search at each poll.
     survivor: Option<Pid>,
     has_shown_notice: bool,
+    /// Whether the pending signals can be older than the command, which has missed them then.
+    is_new: bool,
 }
 
 impl Job {
@@ -112,6 +115,7 @@ impl Job {
             is_interrupted: false,
             survivor: None,
             has_shown_notice: false,
+            is_new: true,
         })
     }
 
@@ -150,9 +154,13 @@ impl Job {
 
     /// Passes on the signals that have arrived.
     pub fn pass_signals(&mut self, caller: &mut Caller) {
-        while let Some(signal) = caller.next_signal() {
+        let relays = cfg!(target_os = "linux") && !mem::take(&mut self.is_new);
+        while let Some(Caught { signal, sender, .. }) = caller.next_signal() {
             self.is_interrupted = true;
-            if TO_ALL.contains(&signal) {
+            if relays && sender != Some(caller.front) {
+                // Only the front can find out whether the command has received it, too.
+                let _ = kill_process(caller.front, signal);
+            } else if TO_ALL.contains(&signal) {
                 self.interrupt(signal);
             } else if signal == GROUP_REPORT {
                 // The background processes of a script ignore Ctrl-C.

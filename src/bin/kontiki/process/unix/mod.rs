@@ -17,6 +17,7 @@ mod job;
 mod role;
 mod signals;
 mod tree;
+mod witness;
 
 use std::ffi::OsString;
 

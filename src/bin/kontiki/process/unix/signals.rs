@@ -2,7 +2,7 @@
 
 use std::{fs, io};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithOrigin;
 
@@ -19,6 +19,8 @@ pub struct Caught {
     pub signal: Signal,
     /// Whether a key such as Ctrl-C has sent it to the whole process group.
     pub is_from_keyboard: bool,
+    /// The process that has sent it, if this process can see it.
+    pub sender: Option<Pid>,
 }
 
 pub struct Signals(SignalsInfo<WithOrigin>);
@@ -38,7 +40,8 @@ impl Signals {
         let signal = Signal::from_named_raw(origin.signal)?;
         let is_from_keyboard =
             origin.process.is_none() && [Signal::INT, Signal::QUIT].contains(&signal);
-        Some(Caught { signal, is_from_keyboard })
+        let sender = origin.process.and_then(|it| Pid::from_raw(it.pid.max(0)));
+        Some(Caught { signal, is_from_keyboard, sender })
     }
 }
 

@@ -5,12 +5,16 @@ use std::{fs, process};
 
 use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait};
 
+use super::role;
+
 /// A process. Its group and its session are 0 if they began outside of this namespace, which
 /// `getpgid` and `getsid` of rustix cannot return.
 #[derive(Clone, Copy)]
 pub struct Process {
     pub id: Pid,
-    parent: i32,
+    /// Whether it is the holder of a `kontiki lock`.
+    pub is_holder: bool,
+    pub parent: i32,
     pub group: i32,
     pub session: i32,
 }
@@ -20,9 +24,11 @@ impl Process {
         // The line is `ID (NAME) STATE PARENT GROUP SESSION ...`. The name can contain any bytes.
         let line = fs::read(format!("/proc/{id}/stat")).ok()?;
         let line = String::from_utf8_lossy(&line);
-        let mut fields = line.rsplit_once(") ")?.1.split(' ').skip(1);
+        let (start, fields) = line.rsplit_once(") ")?;
+        let is_holder = start.split_once('(')?.1 == role::NAME;
+        let mut fields = fields.split(' ').skip(1);
         let mut next = || fields.next()?.parse().ok();
-        Some(Process { id, parent: next()?, group: next()?, session: next()? })
+        Some(Process { id, is_holder, parent: next()?, group: next()?, session: next()? })
     }
 }
 
