@@ -300,9 +300,32 @@ fn the_lock_is_kept_until_the_children_have_cleaned_up() {
 }
 
 #[test]
+fn the_lock_is_kept_until_the_background_processes_have_ended() {
+    for prefix in ["", "setsid"] {
+        let site = site_with(&format!("{prefix} sh work child & exit 7"));
+        let mut program = spawn(&site, 600);
+        let child = pid_in(&site, "child");
+        assert_taken(&site, 2);
+        site.end_command();
+        assert_ended_before_next_owner(&site, &[child]);
+        assert_eq!(program.exit_code(), Some(7));
+    }
+}
+
+#[test]
+fn a_lost_lock_ends_the_background_processes_of_a_finished_command() {
+    let site = site_with("setsid sh work daemon &");
+    let mut program = spawn(&site, LEASE);
+    let daemon = pid_in(&site, "daemon");
+    site.node.stop();
+    assert_eq!(program.exit_code(), Some(123));
+    assert!(has_ended(daemon));
+}
+
+#[test]
 fn a_command_that_ends_by_itself_can_leave_a_server_behind() {
     let site = site_with("setsid sh work daemon & sh work child & exit 7");
-    let mut program = spawn(&site, 600);
+    let mut program = spawn_with(&site, "--lease 600 --leave-background");
     let servers = ["daemon", "child"].map(|name| pid_in(&site, name));
     assert_eq!(program.exit_code(), Some(7));
     assert_free(&site);

@@ -13,7 +13,7 @@ use kontiki::shared::{Error, LockGuard, SharedClient};
 
 use crate::input::parse_seconds;
 use crate::output::{self, Failure, Outcome};
-use crate::process::{self, Caller, FAILED, Job, LOST, POLL_INTERVAL, TIMED_OUT};
+use crate::process::{self, Background, Caller, FAILED, Job, LOST, POLL_INTERVAL, TIMED_OUT};
 use crate::requests::{SHORT_REQUEST_TIME, Session};
 use crate::structures::check_state_machine;
 use crate::target::Target;
@@ -33,11 +33,12 @@ Signals and other events:
                                shell loop
   SIGUSR1, SIGUSR2, SIGALRM    Only the command receives it
   Ctrl-Z, SIGSTOP              The lock is kept, as with flock
-  the command ends after a     The lock is kept until its background processes have ended, because
-  signal                       they may be cleaning up. This applies if kontiki has received a
-                               signal, or if the exit code is 128 + N
-  the command ends by itself   The lock is released. Background processes continue without it, so
-                               that a script can start a server
+  the command ends             kontiki keeps the lock, and waits until all background processes have
+                               ended, also daemons. Unlike flock, it does not return earlier,
+                               because it must end them and report it if the lock is lost
+  the same, with               The lock is released, and background processes continue without it.
+  --leave-background           But kontiki waits for their cleanup if it has received a signal, or
+                               if the exit code is 128 + N
   the lock is lost, or         All processes get SIGTERM, and SIGKILL after an eighth of the lease
   kontiki is killed
   lock-holder is killed, or    All processes get SIGKILL at once
@@ -48,9 +49,10 @@ The command can run without the lock in these cases, so it still needs the token
   - If kontiki and lock-holder are both stopped, the command continues. If lock-holder is killed
     while kontiki is stopped or dead, the children of the command continue.
   - kontiki cannot end the processes of another user, such as those of sudo.
-  - Only Linux finds all descendants. On macOS and FreeBSD, signals reach the command's process
-    group, or only the command if there is a terminal. There, it survives a kill of lock-holder.
-  - On Windows, a lost lock ends only the command, and the command survives a kill of kontiki.
+  - Only Linux finds all descendants. On macOS and FreeBSD, kontiki signals and awaits the command's
+    process group, or only the command if there is a terminal. There, the command survives a kill
+    of lock-holder.
+  - On Windows, kontiki ends and awaits only the command, which survives a kill of kontiki.
 
 Exit codes, besides that of the command (128 + N after the signal N):
   123  the lock was lost, and the command was ended
@@ -83,6 +85,10 @@ pub struct Options {
     /// so each write must check the fencing token
     #[arg(long)]
     no_delay: bool,
+    /// Release the lock when the command ends, and let its background processes continue. This is
+    /// for a script that starts a server
+    #[arg(long)]
+    leave_background: bool,
     /// The program and its arguments. No shell interprets them
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -118,7 +124,7 @@ fn hold(
     let keeps_until = monotonic_time().saturating_add(options.at_least.unwrap_or_default());
     let lease = shared.lease_time().unwrap_or_default();
     let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
-    let Some(ended) = supervise(&guard, lease, &mut caller, command).transpose() else {
+    let Some(ended) = supervise(&guard, lease, &mut caller, options).transpose() else {
         abandon(session, guard, SHORT_REQUEST_TIME);
         return Err(lost("the command was ended"));
     };
@@ -235,7 +241,7 @@ fn supervise(
     guard: &LockGuard,
     lease: Duration,
     caller: &mut Caller,
-    command: &[OsString],
+    options: &Options,
 ) -> io::Result<Option<u8>> {
     // Returns the time at which the guard counts as lost, or `None` if it is lost.
     let deadline = || {
@@ -243,7 +249,9 @@ fn supervise(
         (!left.is_zero()).then(|| now.saturating_add(left))
     };
     let Some(mut held_until) = deadline() else { return Ok(None) };
-    let mut job = Job::spawn(command, ("KONTIKI_LOCK_TOKEN", guard.token().to_string()))?;
+    let token = ("KONTIKI_LOCK_TOKEN", guard.token().to_string());
+    let background = if options.leave_background { Background::Left } else { Background::Awaited };
+    let mut job = Job::spawn(&options.command, token, background)?;
     let is_lost = loop {
         let Some(time) = deadline() else { break true };
         held_until = time;

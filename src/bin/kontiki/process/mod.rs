@@ -24,6 +24,14 @@ const NOT_FOUND: u8 = 127;
 /// Interval at which the program checks the lock, its processes and its signals.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// What happens to the background processes of a command that ends without a signal.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Background {
+    /// They belong to the job, which ends with the last of them.
+    Awaited,
+    Left,
+}
+
 pub fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
     let code = if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { CANNOT_START };
     Failure::Exit(code, Some(format!("cannot run {:?}: {error}", command[0])))

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io;
 use std::process::{Child, Command};
 
+use super::Background;
 use crate::output::Outcome;
 
 pub fn run_in_holder(_: &[OsString], hold: impl FnOnce(Caller) -> Outcome) -> Outcome {
@@ -35,11 +36,15 @@ impl Caller {
     }
 }
 
-/// A command. Its children are not ended with it.
+/// A command. Its children are neither awaited nor ended with it.
 pub struct Job(Child);
 
 impl Job {
-    pub fn spawn(command: &[OsString], (name, value): (&str, String)) -> io::Result<Job> {
+    pub fn spawn(
+        command: &[OsString],
+        (name, value): (&str, String),
+        _: Background,
+    ) -> io::Result<Job> {
         Command::new(&command[0]).args(&command[1..]).env(name, value).spawn().map(Job)
     }
 

@@ -17,7 +17,7 @@ use super::role::Role;
 use super::signals::{Caught, GROUP_REPORT, Signals, TO_ALL, TO_COMMAND, exit_code_after};
 use super::tree::{self, Process};
 use crate::output;
-use crate::process::POLL_INTERVAL;
+use crate::process::{Background, POLL_INTERVAL};
 
 /// Maximum time that the front needs to report the signal that has caused the end of the command.
 const REPORT_TIME: Duration = Duration::from_millis(500);
@@ -81,8 +81,8 @@ pub struct Job {
     group: Option<Pid>,
     /// The session in which the command has started. A descendant in another one is a daemon.
     session: Option<i32>,
-    /// Whether the job has received a signal, or one has ended the command. Daemons count then, too.
-    is_interrupted: bool,
+    /// After a signal, they are always awaited, because they may be cleaning up.
+    background: Background,
     /// A descendant that has outlived the command. It saves a search at each poll.
     survivor: Option<Pid>,
     has_shown_notice: bool,
@@ -92,7 +92,11 @@ pub struct Job {
 
 impl Job {
     /// Starts the command with one more environment variable, and leaves its session.
-    pub fn spawn(arguments: &[OsString], (name, value): (&str, String)) -> io::Result<Job> {
+    pub fn spawn(
+        arguments: &[OsString],
+        (name, value): (&str, String),
+        background: Background,
+    ) -> io::Result<Job> {
         let has_launcher = cfg!(target_os = "linux");
         let mut command = if has_launcher { Role::Launcher.command() } else { plain(arguments) };
         command.env(name, value).env_remove(Role::Holder.variable());
@@ -112,31 +116,33 @@ impl Job {
             end: None,
             group: has_group.then_some(command),
             session,
-            is_interrupted: false,
+            background,
             survivor: None,
             has_shown_notice: false,
             is_new: true,
         })
     }
 
-    /// Returns `None` while the command runs, and after a signal also while a descendant runs.
+    /// Returns `None` while the command runs, or a descendant that is awaited.
     /// Afterwards, returns the exit code of the command, or 128 + N if the signal N has ended it.
     pub fn exit_code(&mut self) -> Option<u8> {
         for (_, status) in iter::from_fn(tree::reap).filter(|(id, _)| *id == self.command) {
             let code = status.terminating_signal().map(exit_code_after);
             let code = code.or(status.exit_status().map(|it| it as u8)).unwrap_or(u8::MAX);
             // A script that traps the signal N usually exits with 128 + N, too.
-            self.is_interrupted |= (129..=159).contains(&code);
+            if (129..=159).contains(&code) {
+                self.background = Background::Awaited;
+            }
             self.end.get_or_insert((code, Instant::now()));
         }
         let (code, ended_at) = self.end?;
-        // Without a signal, the command has left its background processes on purpose.
-        if !self.is_interrupted && ended_at.elapsed() >= REPORT_TIME {
+        let is_awaited = self.background == Background::Awaited;
+        if !is_awaited && ended_at.elapsed() >= REPORT_TIME {
             return Some(code);
         }
         // The id of an empty group can be used again.
         self.group = self.group.filter(|group| test_kill_process_group(*group).is_ok());
-        let counts = |it: &Process| self.is_interrupted || Some(it.session) == self.session;
+        let counts = |it: &Process| is_awaited || Some(it.session) == self.session;
         let known = self.survivor.and_then(Process::read).filter(counts);
         let survivor = known.or_else(|| tree::descendants(&[]).into_iter().find(counts));
         self.survivor = survivor.map(|it| it.id);
@@ -144,7 +150,7 @@ impl Job {
         if !self.has_shown_notice && ended_at.elapsed() >= NOTICE_DELAY {
             self.has_shown_notice = true;
             let text = format!(
-                "the command has ended, waiting for its other processes, such as {survivor}"
+                "the command has ended, keeping the lock for its other processes, such as {survivor}"
             );
             // The output can block, and this thread must continue to check the lock.
             let _ = thread::Builder::new().spawn(|| output::warn(text));
@@ -156,7 +162,7 @@ impl Job {
     pub fn pass_signals(&mut self, caller: &mut Caller) {
         let relays = cfg!(target_os = "linux") && !mem::take(&mut self.is_new);
         while let Some(Caught { signal, sender, .. }) = caller.next_signal() {
-            self.is_interrupted = true;
+            self.background = Background::Awaited;
             if relays && sender != Some(caller.front) {
                 // Only the front can find out whether the command has received it, too.
                 let _ = kill_process(caller.front, signal);
@@ -179,7 +185,7 @@ impl Job {
 
     /// Sends SIGKILL, and blocks until all processes have ended.
     pub fn kill(&mut self) {
-        self.is_interrupted = true;
+        self.background = Background::Awaited;
         while self.exit_code().is_none() {
             self.send(&[Signal::KILL]);
             thread::sleep(POLL_INTERVAL);
@@ -187,7 +193,7 @@ impl Job {
     }
 
     fn interrupt(&mut self, signal: Signal) {
-        self.is_interrupted = true;
+        self.background = Background::Awaited;
         // A stopped process handles a signal only after it has continued.
         self.send(&[signal, Signal::CONT]);
     }
