@@ -562,3 +562,35 @@ fn a_signal_reaches_the_command_of_nested_locks_once() {
     site.end_command();
     until("the end of kontiki", || has_ended(kontiki));
 }
+
+#[test]
+fn at_most_ends_all_processes_before_the_next_owner_starts() {
+    let site = site_with(&FAMILY.replace("./work", "./count"));
+    let mut program = spawn_with(&site, "--lease 600 --at-most 2");
+    assert_ended_before_next_owner(&site, &family(&site));
+    assert_eq!(program.exit_code(), Some(122));
+    assert_eq!(site.wait_lines("command.log", 1), "TERM\n");
+}
+
+#[test]
+fn at_most_ends_a_background_process_and_at_least_keeps_the_lock() {
+    let site = site_with("setsid sh work daemon &");
+    let mut program = spawn_with(&site, "--lease 600 --at-most 2 --at-least 6");
+    let daemon = pid_in(&site, "daemon");
+    until("the end of the daemon", || has_ended(daemon));
+    assert_taken(&site, 1);
+    assert_eq!(program.exit_code(), Some(122));
+    assert_free(&site);
+}
+
+#[test]
+fn at_most_counts_only_the_time_of_the_command() {
+    let site = site_with("exit 7");
+    let lock = SharedClient::new(&site.node).lease(ms(600_000)).lock("job");
+    let guard = lock.acquire().wait().expect("a free lock");
+    let mut program = spawn_with(&site, "--lease 600 --at-most 2 --at-least 3");
+    assert_taken(&site, 3);
+    guard.release().wait().expect("a held lock");
+    assert_eq!(program.exit_code(), Some(7));
+    site.run("lock job --at-most 0 -- true", 2);
+}

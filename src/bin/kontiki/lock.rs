@@ -13,7 +13,9 @@ use kontiki::shared::{Error, LockGuard, SharedClient};
 
 use crate::input::parse_seconds;
 use crate::output::{self, Failure, Outcome};
-use crate::process::{self, Background, Caller, FAILED, Job, LOST, POLL_INTERVAL, TIMED_OUT};
+use crate::process::{
+    self, Background, Caller, FAILED, Job, LOST, OVERDUE, POLL_INTERVAL, TIMED_OUT,
+};
 use crate::requests::{SHORT_REQUEST_TIME, Session};
 use crate::structures::check_state_machine;
 use crate::target::Target;
@@ -39,6 +41,8 @@ Signals and other events:
   the same, with               The lock is released, and background processes continue without it.
   --leave-background           But kontiki waits for their cleanup if it has received a signal, or
                                if the exit code is 128 + N
+  --at-most is over            All processes get SIGTERM, and SIGKILL after 5 s. The lock is kept
+                               until they have ended, and until the end of --at-least
   the lock is lost, or         All processes get SIGTERM, and SIGKILL after an eighth of the lease
   kontiki is killed
   lock-holder is killed, or    All processes get SIGKILL at once
@@ -55,6 +59,7 @@ The command can run without the lock in these cases, so it still needs the token
   - On Windows, kontiki ends and awaits only the command, which survives a kill of kontiki.
 
 Exit codes, besides that of the command (128 + N after the signal N):
+  122  the command or a background process was ended after --at-most
   123  the lock was lost, and the command was ended
   124  the lock was taken with --try, or still taken after --timeout
   125  another failure, such as an outage: the command has not run
@@ -63,6 +68,8 @@ Exit codes, besides that of the command (128 + N after the signal N):
 
 /// An eighth of it must be enough to end the command, at intervals of `POLL_INTERVAL`.
 const MIN_LEASE: Duration = Duration::from_millis(500);
+/// Time between SIGTERM and SIGKILL after `--at-most`.
+const CLEANUP_TIME: Duration = Duration::from_secs(5);
 const UNCONFIRMED_RELEASE: &str =
     "the cluster has not confirmed the release, so the lock may stay taken until its lease ends";
 
@@ -77,6 +84,10 @@ pub struct Options {
     /// the wait
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     at_least: Option<Duration>,
+    /// End the command and all its processes after this time, and exit with 122. The wait for the
+    /// lock does not count
+    #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
+    at_most: Option<Duration>,
     /// The cluster takes the lock back after this time without contact, at least 0.5. A failover
     /// must fit into half of it [default: six maximum election timeouts, but at least 5]
     #[arg(long, value_name = "SECONDS", value_parser = parse_lease)]
@@ -97,6 +108,18 @@ pub struct Options {
 fn parse_lease(text: &str) -> Result<Duration, String> {
     let lease = Some(parse_seconds(text)?).filter(|lease| *lease >= MIN_LEASE);
     lease.ok_or_else(|| format!("the minimum is {} seconds", MIN_LEASE.as_secs_f64()))
+}
+
+/// Refuses 0, which means "no limit" to `timeout`.
+fn parse_limit(text: &str) -> Result<Duration, &'static str> {
+    Some(parse_seconds(text)?).filter(|it| !it.is_zero()).ok_or("the time must be more than 0")
+}
+
+/// The end of a command that has had the lock all the time.
+enum End {
+    Exited(u8),
+    /// It was ended after `--at-most`.
+    Overdue,
 }
 
 /// The timeout limits the wait for the lock, but not its renewals and its release.
@@ -140,7 +163,14 @@ fn hold(
         Some(Err(Error::Lost)) => return Err(lost("the command may have run without it")),
         Some(Err(_)) | None => output::warn(UNCONFIRMED_RELEASE),
     }
-    process::exit_with(ended.map_err(|error| process::cannot_run(command, &error))?)
+    match ended.map_err(|error| process::cannot_run(command, &error))? {
+        End::Exited(code) => process::exit_with(code),
+        End::Overdue => {
+            let text =
+                format!("the command of the lock {name:?} exceeded --at-most, and was ended");
+            Err(Failure::Exit(OVERDUE, Some(text)))
+        }
+    }
 }
 
 /// Releases the lock. In an outage, gives up when the lease is nearly over, or soon after a signal.
@@ -235,14 +265,13 @@ fn cannot_take(name: &str, error: &Error) -> Failure {
     format!("cannot take the lock {name:?}: {error}").into()
 }
 
-/// Runs the command to its end. Returns the exit code, or `None` if the lock
-/// was lost.
+/// Runs the command to its end. Returns `None` if the lock was lost.
 fn supervise(
     guard: &LockGuard,
     lease: Duration,
     caller: &mut Caller,
     options: &Options,
-) -> io::Result<Option<u8>> {
+) -> io::Result<Option<End>> {
     // Returns the time at which the guard counts as lost, or `None` if it is lost.
     let deadline = || {
         let (now, left) = (monotonic_time(), guard.time_left());
@@ -252,28 +281,39 @@ fn supervise(
     let token = ("KONTIKI_LOCK_TOKEN", guard.token().to_string());
     let background = if options.leave_background { Background::Left } else { Background::Awaited };
     let mut job = Job::spawn(&options.command, token, background)?;
+    let due_at = monotonic_time().saturating_add(options.at_most.unwrap_or(Duration::MAX));
+    let mut terminated_at = None;
     let is_lost = loop {
         let Some(time) = deadline() else { break true };
         held_until = time;
         if let Some(code) = job.exit_code() {
-            return Ok(Some(code));
+            return Ok(Some(terminated_at.map_or(End::Exited(code), |_| End::Overdue)));
         }
         if caller.has_died() {
             break false;
         }
         job.pass_signals(caller);
+        let now = monotonic_time();
+        match terminated_at {
+            None if now >= due_at && !job.is_leaving_background() => {
+                job.terminate();
+                terminated_at = Some(now);
+            }
+            Some(time) if now >= time + CLEANUP_TIME => job.kill(),
+            _ => {}
+        }
         thread::sleep(POLL_INTERVAL);
     };
     // After `held_until`, a quarter of the lease remains. The command gets half of that to end by
     // itself. After a suspend, this time is over, and another owner may be running.
     let kill_at = held_until.min(monotonic_time()).saturating_add(lease / 8);
     let has_time = || monotonic_time() < kill_at;
-    if has_time() {
+    if has_time() && terminated_at.is_none() {
         job.terminate();
     }
     while has_time() && job.exit_code().is_none() {
         thread::sleep(POLL_INTERVAL);
     }
     job.kill();
-    Ok(job.exit_code().filter(|_| !is_lost))
+    Ok(job.exit_code().filter(|_| !is_lost).map(End::Exited))
 }

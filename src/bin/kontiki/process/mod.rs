@@ -15,6 +15,7 @@ pub use self::other::{Caller, Job, run_in_holder};
 pub use self::unix::{Caller, Job, run_in_holder};
 use crate::output::{Failure, Outcome};
 
+pub const OVERDUE: u8 = 122;
 pub const LOST: u8 = 123;
 pub const TIMED_OUT: u8 = 124;
 pub const FAILED: u8 = 125;

@@ -54,6 +54,10 @@ impl Job {
         Some(status?.code().and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))
     }
 
+    pub fn is_leaving_background(&self) -> bool {
+        false
+    }
+
     pub fn pass_signals(&mut self, _: &mut Caller) {}
 
     pub fn terminate(&mut self) {

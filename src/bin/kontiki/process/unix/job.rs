@@ -158,6 +158,11 @@ impl Job {
         None
     }
 
+    /// Returns whether the command has ended, and the job only waits for a late report of a signal.
+    pub fn is_leaving_background(&self) -> bool {
+        self.end.is_some() && self.background == Background::Left
+    }
+
     /// Passes on the signals that have arrived.
     pub fn pass_signals(&mut self, caller: &mut Caller) {
         let relays = cfg!(target_os = "linux") && !mem::take(&mut self.is_new);
