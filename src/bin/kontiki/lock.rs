@@ -28,6 +28,7 @@ Without --timeout, the wait for the lock has no limit as long as the cluster ans
 A second process, lock-holder, holds the lock, so that one of the two survives to end the command.
 One or two idle sh show whether the command has received a signal too, as from systemd, Ctrl-C or an
 outer kontiki lock. kontiki passes on only the other signals, after 0.1 s, so each arrives once.
+Without /bin/sh, it passes on all signals except those of the keyboard.
 
 Signals and other events:
   SIGHUP, SIGINT, SIGQUIT,     The command and its descendants receive it. If it ends the command,

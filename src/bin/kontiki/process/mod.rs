@@ -25,7 +25,7 @@ const NOT_FOUND: u8 = 127;
 /// Interval at which the program checks the lock, its processes and its signals.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What happens to the background processes of a command that ends without a signal.
+/// The treatment of background processes after a command has ended without a signal.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Background {
     /// They belong to the job, which ends with the last of them.
