@@ -117,10 +117,14 @@ fn protocol_is_deterministic() {
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
         assert!(found.is_empty(), "{module} is not deterministic:\n{}", found.join("\n"));
     }
-    let mut found = lines_with("src/remote", &impure);
+    let mut found = lines_with("src/shared/claimant", &impure);
+    // The program feeds the watchdog without a lock.
+    found.retain(|line| !line.ends_with("use std::sync::Arc;") && !line.contains("terms.rs"));
+    found.extend(lines_with("src/shared/claimant", &["monotonic_time", "Connection"]));
+    found.extend(lines_with("src/remote", &impure));
     let values = ["use std::net::SocketAddr;", "use std::time::Duration;"];
     found.retain(|line| !values.iter().any(|value| line.ends_with(value)));
-    assert!(found.is_empty(), "remote is not deterministic:\n{}", found.join("\n"));
+    assert!(found.is_empty(), "these lines are not deterministic:\n{}", found.join("\n"));
 }
 
 /// The Raft algorithm identifies other nodes only by their node ids. Entries and snapshots also

@@ -28,6 +28,10 @@ class _Claim:
         """Returns whether this process may still rely on it. Never blocks. A loss is final."""
         return self._claim.is_held()
 
+    def loss(self) -> str | None:
+        """Returns the `cause` of `Lost`, or `None` while it is held. Never blocks."""
+        return self._claim.loss()
+
     def lost(self) -> Pending[None]:
         """Ends when `is_held` becomes false. Stop the work then."""
         return Pending(self._claim.lost(), json.loads)
@@ -42,6 +46,10 @@ class _Claim:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 self._finish().wait()
+        self._give_up(kind)
+
+    def _give_up(self, exception: object) -> None:
+        """`exception` is the class of the exception that ends the block, or `None`."""
         self._claim.abandon()
 
     async def __aenter__(self: C) -> C:
@@ -51,7 +59,7 @@ class _Claim:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 await self._finish()
-        self._claim.abandon()
+        self._give_up(kind)
 
     @contextlib.contextmanager
     def _ending(self) -> Iterator[None]:

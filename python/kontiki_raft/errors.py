@@ -45,9 +45,13 @@ class NotFound(RequestError):
 
 
 class Lost(RequestError):
-    """The lock, the job or the key is no longer held."""
+    """The lock, the job or the key is no longer held.
+
+    `cause` is `"outage"`, `"broken"`, `"taken_over"`, `"removed"`, `"watchdog"` or `"ended"`.
+    """
 
     kind = "lost"
+    cause = "ended"
 
 
 class Conflict(RequestError):

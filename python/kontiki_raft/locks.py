@@ -17,19 +17,22 @@ class _Owner(NamedTuple):
 
 
 class Owner(_Owner):
-    """The pair of a token and a member, which is `None` with a lease. It has two more attributes.
+    """The pair of a token and a member, which is `None` with a lease. It has more attributes.
 
-    `label` names the process, and `value` is what the owner of a lock publishes.
+    `label` names the process, and `value` is what the owner of a lock publishes. `held_for` is
+    the seconds since its start, by the wall clocks of both hosts, or `None` just after a wait.
     """
 
     label: str | None = None
     value: Any = None
+    held_for: float | None = None
 
 
 def owner_of(fields: list[Any]) -> Owner:
-    token, member, label, value = fields
+    token, member, label, value, held_for = fields
     owner = Owner(token, member)
     owner.label, owner.value = label, value and json.loads(value)
+    owner.held_for = held_for
     return owner
 
 

@@ -204,11 +204,25 @@ class Map(Prefix[V], MutableMapping[str, V]):
         return Pending(self._client.remove(self.name, key, version), json.loads)
 
     def hold(self, key: str, value: V) -> Pending[HeldKey]:
-        """Sets a key that ends with its guard or its process. A long outage ends it, too."""
+        """Sets a key that ends with its guard or its process. A long outage ends it, too.
+
+        It takes over the key of another holder. But after this client has lost the key, it waits
+        for the end of that holder, and a write to the key raises `Lost`.
+        """
         name, text = self.name, encode_stored(value, "value")
         return _PendingClaim(
             lambda client: client.hold(name, key, text), HeldKey, self._client, f"the key {key!r}"
         )._for_caller(blocks_if_unused=True)
+
+    def try_hold(self, key: str, value: V) -> Pending[HeldKey | None]:
+        """Like `hold`, but the result is `None` if the key exists."""
+        name, text = self.name, encode_stored(value, "value")
+        return _PendingClaim(
+            lambda client: client.try_hold(name, key, text),
+            lambda output: None if isinstance(output, str) else HeldKey(output),
+            self._client,
+            f"the key {key!r}",
+        )._for_caller(blocks_if_unused=False)
 
     def keep_holding(self, key: str, value: V) -> Terms[HeldKey]:
         """Holds the key for each round of a loop, without end. This suits a registry."""

@@ -1,5 +1,6 @@
 """Queues of jobs."""
 
+import asyncio
 import json
 from dataclasses import dataclass
 from typing import Any, Generic
@@ -10,6 +11,9 @@ from ._typing import V
 from .claims import _Claim
 from .endless import Endless
 from .pending import Pending, _PendingClaim
+
+# These end the worker, and are no failures of its job.
+_EXITS = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 
 
 class Job(_Claim, Generic[V]):
@@ -22,6 +26,15 @@ class Job(_Claim, Generic[V]):
 
     def done(self) -> Pending[None]:
         return self._finish()
+
+    def put_back(self) -> Pending[None]:
+        """Returns the job without a failed attempt, as an exit or a cancellation in `with` does."""
+        return Pending(self._claim.put_back(), json.loads)
+
+    def _give_up(self, exception: object) -> None:
+        if isinstance(exception, type) and issubclass(exception, _EXITS) and self.is_held():
+            self._claim.put_back()
+        super()._give_up(exception)
 
 
 @dataclass(frozen=True)

@@ -47,7 +47,8 @@ class SharedClient:
 
     With a `timeout`, each wait ends after this time, also in a loop. With `lock_delay=False`, a
     lock can be acquired while its former owner still works. Use this only if each write checks the
-    fencing token. `label` names this client as an owner, instead of `HOST:PID`.
+    fencing token. `label` names this client as an owner, instead of `HOST:PID`. With `watchdog`,
+    its locks, jobs and held keys are lost after so many seconds without a call of `keep_alive`.
     """
 
     def __init__(
@@ -58,15 +59,20 @@ class SharedClient:
         *,
         lock_delay: bool = True,
         label: str | None = None,
+        watchdog: float | None = None,
     ) -> None:
         self._client = _native.Structures(
-            native_of(cluster), lease, timeout, bool(lock_delay), label
+            native_of(cluster), lease, timeout, bool(lock_delay), label, watchdog
         )
 
     @property
     def lease_time(self) -> float | None:
         """The lease of locks, jobs and held keys in seconds, or `None` at a member without one."""
         return self._client.lease_time()
+
+    def keep_alive(self) -> None:
+        """Starts the time of the `watchdog` again. Never blocks."""
+        self._client.keep_alive()
 
     def flush(self) -> Pending[None]:
         """Ends when the commands that were sent before have ended, including releases.

@@ -1,13 +1,13 @@
 //! A lock, a job or a held key that this process has.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use kontiki::shared::{HeldKey, Job, LockGuard, Transaction};
+use kontiki::shared::{HeldKey, Job, LockGuard, Loss, Transaction};
 use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Output};
-use crate::errors::Failure;
+use crate::errors::{Failure, name_of};
 use crate::process::Local;
 use crate::remote::KeepOpen;
 use crate::structures::{Stored, call, text};
@@ -16,6 +16,16 @@ pub enum Held {
     Lock(LockGuard),
     Job(Job<Stored>),
     Key(HeldKey),
+}
+
+impl Held {
+    fn loss(&self) -> Option<Loss> {
+        match self {
+            Held::Lock(guard) => guard.loss(),
+            Held::Job(job) => job.loss(),
+            Held::Key(key) => key.loss(),
+        }
+    }
 }
 
 /// `None` after `finish` or `abandon`.
@@ -32,6 +42,8 @@ pub struct Claim {
     #[pyo3(get)]
     attempt: u32,
     state: Arc<Local<Mutex<State>>>,
+    /// The loss at the time when the program has ended the claim.
+    last_loss: Arc<OnceLock<Loss>>,
 }
 
 fn has_ended() -> Failure {
@@ -48,11 +60,18 @@ impl Claim {
             Held::Key(key) => (key.token(), String::new(), 0),
         };
         let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
-        Output::Claim(Claim { token, job, attempt, state })
+        Output::Claim(Claim { token, job, attempt, state, last_loss: Arc::default() })
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>, Failure> {
         Ok(self.state.get()?.lock())
+    }
+
+    fn take(&self) -> Result<State, Failure> {
+        let state = self.state()?.take();
+        self.last_loss
+            .get_or_init(|| state.as_ref().and_then(|it| it.0.loss()).unwrap_or(Loss::Ended));
+        Ok(state)
     }
 
     /// Makes this claim a condition. With `is_done`, the transaction also finishes its job.
@@ -79,7 +98,7 @@ impl Claim {
 
     /// Releases the lock or the key, or reports the job as done.
     fn finish(&self) -> Result<Call, Failure> {
-        Ok(match self.state()?.take().ok_or_else(has_ended)? {
+        Ok(match self.take()?.ok_or_else(has_ended)? {
             (Held::Lock(guard), client) => call(&client, guard.release(), text),
             (Held::Job(job), client) => call(&client, job.done(), text),
             (Held::Key(key), client) => call(&client, key.release(), text),
@@ -88,17 +107,22 @@ impl Claim {
 
     /// Releases the lock or the key, or returns the job to its queue, without waiting.
     fn abandon(&self) -> Result<(), Failure> {
-        self.state()?.take();
-        Ok(())
+        self.take().map(drop)
+    }
+
+    /// Returns a job without a failed attempt.
+    fn put_back(&self) -> Result<Call, Failure> {
+        let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
+        Ok(call(&client, job.put_back(), text))
     }
 
     fn is_held(&self) -> Result<bool, Failure> {
-        Ok(match &*self.state()? {
-            Some((Held::Lock(guard), _)) => guard.is_held(),
-            Some((Held::Job(job), _)) => job.is_held(),
-            Some((Held::Key(key), _)) => key.is_held(),
-            None => false,
-        })
+        Ok(self.loss()?.is_none())
+    }
+
+    fn loss(&self) -> Result<Option<String>, Failure> {
+        let after_end = || self.last_loss.get().copied().or(Some(Loss::Ended));
+        Ok(self.state()?.as_ref().map_or_else(after_end, |(held, _)| held.loss()).map(name_of))
     }
 
     /// Returns the time for which a lock is certainly held, in seconds.

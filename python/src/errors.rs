@@ -18,6 +18,7 @@ pub struct Failure {
 enum Details {
     Conflict { map: String, key: String, version: Option<u64> },
     Close(CloseError),
+    Lost(shared::Loss),
 }
 
 impl Failure {
@@ -59,7 +60,10 @@ impl From<shared::Error> for Failure {
             }
             shared::Error::Request(error) => error.into(),
             shared::Error::TimedOut => Failure::new("timed_out", error),
-            shared::Error::Lost => Failure::new("lost", error),
+            shared::Error::Lost(cause) => Failure {
+                details: Some(Box::new(Details::Lost(cause))),
+                ..Failure::new("lost", error)
+            },
             shared::Error::Limit(_) => Failure::new("too_large", error),
             shared::Error::Conflict { ref map, ref key, version, .. } => {
                 let details = Details::Conflict { map: map.clone(), key: key.clone(), version };
@@ -104,12 +108,17 @@ impl From<Failure> for PyErr {
                     exception.setattr("unknown", error.unknown)?;
                     exception.setattr("reason", &error.reason)?;
                 }
+                Some(Details::Lost(cause)) => exception.setattr("cause", name_of(*cause))?,
                 None => {}
             }
             Ok(PyErr::from_value(exception))
         };
         Python::attach(exception).unwrap_or_else(|error| error)
     }
+}
+
+pub fn name_of(loss: shared::Loss) -> String {
+    serde_json::json!(loss).as_str().unwrap_or_default().to_string()
 }
 
 /// Converts a time in seconds.

@@ -46,7 +46,7 @@ fn changes(changes: Changes<Stored>) -> Output {
 }
 
 fn owner(it: Owner) -> Value {
-    json!([it.token, it.member, it.label, it.json])
+    json!([it.token, it.member, it.label, it.json, it.held_for().map(|it| it.as_secs_f64())])
 }
 
 fn structure(it: Structure) -> Value {
@@ -127,6 +127,7 @@ impl Structures {
         timeout: Option<f64>,
         has_lock_delay: bool,
         label: Option<String>,
+        watchdog: Option<f64>,
     ) -> Result<Structures, Failure> {
         let (mut client, keep_open) = match cluster {
             Cluster::Node(node) => (SharedClient::new(node.get().node()?), KeepOpen::default()),
@@ -141,6 +142,9 @@ impl Structures {
         if let Some(seconds) = timeout {
             client = client.within(duration(seconds)?);
         }
+        if let Some(seconds) = watchdog {
+            client = client.watchdog(duration(seconds)?);
+        }
         if !has_lock_delay {
             client = client.without_lock_delay();
         }
@@ -148,6 +152,10 @@ impl Structures {
             client = client.label(label);
         }
         Ok(Structures { client: Local::new(client), keep_open, timeout })
+    }
+
+    fn keep_alive(&self) -> Result<(), Failure> {
+        self.client().map(SharedClient::keep_alive)
     }
 
     fn lease_time(&self) -> Result<Option<f64>, Failure> {
@@ -203,6 +211,11 @@ impl Structures {
     fn hold(&self, name: &str, key: &str, json: &str) -> Sent {
         let (map, key, value) = (self.map(name, None)?, key.to_string(), value(json)?);
         self.claim(move || map.hold(&key, &value), |key| Some(Held::Key(key)))
+    }
+
+    fn try_hold(&self, name: &str, key: &str, json: &str) -> Sent {
+        let (map, key, value) = (self.map(name, None)?, key.to_string(), value(json)?);
+        self.claim(move || map.try_hold(&key, &value), |key| key.map(Held::Key))
     }
 
     fn count_keys(&self, name: &str, prefix: &str) -> Sent {

@@ -32,6 +32,7 @@
 //! | `members` | the changes of the membership and of the versions of the cluster |
 //! | `joins` | which workers become learners by themselves, and when they are removed |
 //! | `detector` | which members are up |
+//! | `standing` | until when this node was certainly up |
 //! | `proposals` | whether the log has room for a command |
 //! | `snapshots` | which snapshot a follower gets |
 //! | `stalls` | whether the disk or the state machine hangs |
@@ -59,6 +60,7 @@ pub mod proposals;
 mod snapshots;
 mod splits;
 mod stalls;
+mod standing;
 #[cfg(any(test, feature = "sim"))]
 pub mod testing;
 mod view;
@@ -103,6 +105,7 @@ use self::proposals::Proposals;
 use self::snapshots::{Snapshots, check_received, into_saved};
 use self::splits::Splits;
 use self::stalls::Stalls;
+use self::standing::Standing;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
 use self::wire::outbox::Ready;
 
@@ -123,6 +126,7 @@ pub struct Cluster {
     removal: Removal,
     joins: Joins,
     detector: Detector,
+    standing: Standing,
     proposals: Proposals,
     snapshots: Snapshots,
     stalls: Stalls,
@@ -154,6 +158,7 @@ impl Cluster {
             removal: Removal::default(),
             joins: Joins::default(),
             detector: Detector::default(),
+            standing: Standing::default(),
             proposals: Proposals::new(&cx),
             snapshots: Snapshots::default(),
             stalls: Stalls::new(now),
@@ -618,6 +623,11 @@ impl Cluster {
                 cx.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
                 self.lost_log.record_acknowledged(cx, node_id, &reply);
                 self.handover.on_heartbeat_reply(cx, node_id, &reply);
+                self.standing.on_reply(cx, from, &reply, now);
+            }
+            RaftMessage::Heartbeat(heartbeat) => {
+                cx.raft.step(from, RaftMessage::Heartbeat(heartbeat.clone()), now)?;
+                self.standing.on_heartbeat(cx, &heartbeat, now);
             }
             _ => cx.raft.step(from, message, now)?,
         }
@@ -635,6 +645,10 @@ impl Cluster {
     ) {
         let cx = &mut self.cx;
         match &mut message {
+            RaftMessage::Heartbeat(m) if *self.splits.service() == Service::Open => {
+                let liveness = &self.detector.liveness().table;
+                m.confirmation = self.standing.confirm(cx, liveness, to.node_id(), now);
+            }
             RaftMessage::HeartbeatReply(m) => m.stalled = self.stalls.is_machine_stalled(now),
             RaftMessage::AppendEntries(m) => self.lost_log.record_append(cx, to.node_id(), m),
             _ => {}
@@ -735,6 +749,7 @@ impl Cluster {
         let cx = &mut self.cx;
         let (problems, requested) =
             (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
+        self.standing.on_heartbeats_sent(cx, self.detector.fencing_token(cx), now);
         let blocks_others = self.proposals.is_waiting_for_machine(&cx.raft);
         self.handover.hand_over_if_stalled(cx, problems, blocks_others, requested, now);
         self.handover.hand_over_by_priority(cx, self.detector.liveness(), requested, now);

@@ -180,6 +180,7 @@ mod for_tests {
                 removal,
                 joins: _,
                 detector: _,
+                standing: _,
                 proposals: _,
                 snapshots,
                 stalls: _,

@@ -190,6 +190,12 @@ impl Cluster {
         self.detector.fencing_token(&self.cx)
     }
 
+    /// Returns a time at which the fencing token was still valid, unless this node serves no clients.
+    pub fn confirmed_at(&self, now: Time) -> Option<Time> {
+        let token = self.fencing_token().filter(|_| *self.service() == Service::Open)?;
+        self.standing.confirmed_at(&self.cx, token, now)
+    }
+
     /// Returns a function that returns the period in which this node suspects a member.
     pub fn suspicions(&self, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
         self.detector.suspicions(&self.cx, now)

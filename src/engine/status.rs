@@ -119,6 +119,11 @@ impl<'a> EngineStatus<'a> {
         self.cluster.fencing_token()
     }
 
+    /// Returns a time at which the fencing token was still valid.
+    pub(crate) fn confirmed_at(self, now: Time) -> Option<Time> {
+        self.cluster.confirmed_at(now)
+    }
+
     /// Returns the committed feature level and program version of the cluster.
     #[inline]
     pub(crate) fn versions(self) -> Option<ClusterVersions> {

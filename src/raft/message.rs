@@ -156,8 +156,19 @@ pub struct Heartbeat {
     pub leader_commit: Index,
     /// Time since the leader had contact with a majority and with the recipient, in microseconds.
     pub quorum_age_us: u64,
-    /// Unused, but part of the format. The sender sets it to 0, and the recipient ignores it.
-    pub keep_from: Index,
+    /// Only the caller of the algorithm sets and reads this field.
+    pub confirmation: Option<Confirmation>,
+}
+
+/// States that the recipient of a heartbeat is still up (`cluster::standing`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Confirmation {
+    /// The fencing token of the recipient. It is never 0.
+    pub token: Index,
+    /// The last heartbeat that the recipient has answered.
+    pub seq: u64,
+    /// Time from the leader's last contact with a majority to this answer, in microseconds.
+    pub lag_us: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

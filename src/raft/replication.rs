@@ -155,7 +155,7 @@ impl Raft {
             let contact_at = quorum_at.min(self.progress_mut(member).map(|it| it.contact_at));
             let quorum_age_us = contact_at.map_or(u64::MAX, |at| now.since(at));
             let heartbeat =
-                Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from: Index(0) };
+                Heartbeat { term, seq, leader_commit, quorum_age_us, confirmation: None };
             self.send(member, RaftMessage::Heartbeat(heartbeat));
         }
         seq

@@ -2,6 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_channel::oneshot;
 
@@ -76,6 +77,15 @@ impl NodeAccess<'_> {
         buf.set_checked();
         buf.set_feature_level(feature_level);
         Ok(())
+    }
+
+    /// Returns the fencing token, and a `monotonic_time` at which it was still valid.
+    pub(super) fn standing(&self) -> Option<(u64, Option<Duration>)> {
+        let is_running =
+            self.mailbox.process.is_current() && self.mailbox.run_state() == RunState::Running;
+        let published = is_running.then(|| self.mailbox.published.lock())?;
+        let confirmed_at = published.moments.confirmed_at.and_then(|at| at.to_monotonic_time());
+        Some((published.status.fencing_token?, confirmed_at))
     }
 
     pub(super) fn status(&self) -> Status {

@@ -24,12 +24,12 @@ use super::exit;
 /// Time between the loss of a guard and its release, in which other threads can stop their work.
 const CLAIM_GRACE: Duration = Duration::from_millis(100);
 
-/// A lock, a job or a held key, or a wait for one.
+/// The locks, jobs and held keys of a client, and its waits for them.
 pub(crate) trait Releasable: Send + Sync {
-    /// Lets the program lose the claim. Returns whether it was relying on it.
+    /// Lets the program lose the claims. Returns whether it was relying on one.
     fn lose(&self) -> bool;
 
-    /// Sends the release. A second one has no effect.
+    /// Sends the releases. A second call has no effect.
     fn release(&self);
 }
 
@@ -67,18 +67,13 @@ impl ClientSide {
         Some((&self.caller, Tracking::Write(kind)))
     }
 
-    /// Lets the end release a claim. Fails if the end has begun.
-    pub(crate) fn add_claim(&self, claim: Weak<dyn Releasable>) -> Result<(), RequestError> {
-        let mut claims = self.claims.lock();
-        if self.ledger().is_ending() {
-            return Err(RequestError::Stopped);
-        }
-        claims.insert(claim.as_ptr().addr(), claim);
-        Ok(())
+    /// Lets the end release the claims of a client. It must start none once the ledger is ending.
+    pub(crate) fn add_claims(&self, claims: Weak<dyn Releasable>) {
+        self.claims.lock().insert(claims.as_ptr().addr(), claims);
     }
 
-    pub(crate) fn remove_claim(&self, claim: &dyn Releasable) {
-        self.claims.lock().remove(&std::ptr::from_ref(claim).addr());
+    pub(crate) fn remove_claims(&self, claims: &dyn Releasable) {
+        self.claims.lock().remove(&std::ptr::from_ref(claims).addr());
     }
 
     /// Takes the first three steps of the end. Returns whether the commands have ended in time.

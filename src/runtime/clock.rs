@@ -5,19 +5,20 @@ use std::time::{Duration, SystemTime};
 
 use crate::types::ids::Time;
 
+static ORIGIN: LazyLock<Moment> = LazyLock::new(Moment::now);
+
 /// Returns the time since the first call in this process, on the clock of the nodes.
 ///
 /// On Linux, Android and macOS, this clock continues while the machine is suspended, unlike
 /// [`Instant`](std::time::Instant). Use it for the deadline of a right that other machines can take
 /// away, such as a lease.
 pub fn monotonic_time() -> Duration {
-    static ORIGIN: LazyLock<Moment> = LazyLock::new(Moment::now);
     let origin = *ORIGIN;
     Moment::now().since(origin)
 }
 
 /// Returns the wall clock, in microseconds since 1970.
-pub(super) fn unix_time_us() -> u64 {
+pub(crate) fn unix_time_us() -> u64 {
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     time.as_micros().try_into().unwrap_or(u64::MAX)
 }
@@ -34,6 +35,11 @@ type Raw = Duration;
 type Raw = std::time::Instant;
 
 impl Moment {
+    /// Returns this moment as a `monotonic_time`, unless it is earlier than all of these.
+    pub(crate) fn to_monotonic_time(self) -> Option<Duration> {
+        (self >= *ORIGIN).then(|| self.since(*ORIGIN))
+    }
+
     /// Returns the current time.
     #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
     pub(crate) fn now() -> Moment {

@@ -317,6 +317,11 @@ impl RaftNode {
         client_side::send(request, origin, |it, command| self.inner.access().request(it, command))
     }
 
+    /// Returns the fencing token, and a `monotonic_time` at which it was still valid.
+    pub(crate) fn standing(&self) -> Option<(u64, Option<Duration>)> {
+        self.inner.access().standing()
+    }
+
     pub(crate) fn client_side(&self) -> &ClientSide {
         &self.inner.client_side
     }

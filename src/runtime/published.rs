@@ -24,6 +24,8 @@ pub(crate) struct Published {
 #[derive(Debug, Default)]
 pub(crate) struct Moments {
     pub(crate) quorum_at: Option<Moment>,
+    /// A time at which this node was still up with `Status::fencing_token`.
+    pub(crate) confirmed_at: Option<Moment>,
     /// Since when entries have been waiting without any new commit. `None` if no entry is waiting.
     pub(crate) commit_stalled_at: Option<Moment>,
     /// Since when the thread of the state machine has been working without a result.

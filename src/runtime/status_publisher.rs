@@ -21,6 +21,7 @@ pub(super) struct StatusPublisher<'a> {
     mailbox: &'a Arc<Mailbox>,
     state_warnings: StateWarnings<'a>,
     started_at: Moment,
+    request_timeout_us: u64,
     /// The time of the last complete update.
     last_update: Option<Time>,
     /// The version of the published members. `None` until this run has published them.
@@ -41,6 +42,7 @@ impl<'a> StatusPublisher<'a> {
             mailbox,
             state_warnings: StateWarnings::new(&mailbox.name, config),
             started_at,
+            request_timeout_us: config.settings().request_timeout_us,
             last_update: None,
             members_version: None,
             recorded: [0; 5],
@@ -113,6 +115,11 @@ impl<'a> StatusPublisher<'a> {
         self.members_version = members_version;
         status.fencing_token =
             view.fencing_token().filter(|_| !engine.has_resigned()).map(|index| index.0);
+        // A node that applies nothing would never learn that its lock was broken.
+        let stalled_at = view.disk_busy_since().into_iter().chain(engine.machine_busy_at()).min();
+        let is_in_time =
+            |at: &Time| stalled_at.is_none_or(|since| at.since(since) < self.request_timeout_us);
+        moments.confirmed_at = view.confirmed_at(now).filter(is_in_time).map(moment);
         let leader = view.leader_name();
         if status.leader.as_deref() != leader || is_new_term {
             status.leader = leader.map(str::to_string);

@@ -1,10 +1,12 @@
 //! The public type `SharedClient`.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{RaftNode, Remote};
+use crate::{RaftNode, Remote, monotonic_time};
 
+use super::claimant::{Watchdog, default_lease};
 use super::claimer::Claimer;
 use super::connection::Connection;
 use super::counter::Counter;
@@ -14,7 +16,6 @@ use super::lock::Lock;
 use super::map::Map;
 use super::operation::Operation;
 use super::queue::Queue;
-use super::tenure::default_lease;
 use super::transaction::Transaction;
 
 /// A shorter lease would end before the client can renew it.
@@ -60,6 +61,23 @@ impl SharedClient {
     /// Returns the lease of this client's locks and jobs, or `None` at a member without one.
     pub fn lease_time(&self) -> Option<Duration> {
         self.0.lease
+    }
+
+    /// Returns a client that loses its locks, jobs and held keys if the program does not call
+    /// [`keep_alive`](SharedClient::keep_alive) for this time. Without it, the threads of the library keep
+    /// them even if the program hangs.
+    ///
+    /// The time of each claim starts when the program receives it, so a wait needs no calls.
+    pub fn watchdog(&self, timeout: Duration) -> SharedClient {
+        let mut claimer = self.0.clone();
+        claimer.watchdog = Some(Arc::new(Watchdog::new(timeout)));
+        SharedClient(claimer)
+    }
+
+    /// Starts the time of the [`watchdog`](SharedClient::watchdog) again, for this client and its clones.
+    /// Never blocks, and has no effect on a client without a watchdog.
+    pub fn keep_alive(&self) {
+        self.0.watchdog.iter().for_each(|watchdog| watchdog.feed(monotonic_time()));
     }
 
     /// Returns a client that uses a lock as soon as its former owner is marked down, and that
@@ -138,7 +156,7 @@ impl SharedClient {
 
     /// Starts a transaction over the structures of this cluster.
     pub fn transaction(&self) -> Transaction {
-        Transaction::new(self.0.connection.clone())
+        Transaction::new(self.0.clone())
     }
 
     /// Returns all structures that have a key, a value other than 0, a job, an owner, a waiter or

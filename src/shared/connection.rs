@@ -11,25 +11,24 @@ use serde::de::DeserializeOwned;
 
 use crate::api::client::ledger::{Tracking, WriteKind};
 use crate::runtime::client_side::ClientSide;
-use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError};
+use crate::runtime::clock::unix_time_us;
+use crate::types::encoding::output::Output;
+use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, monotonic_time};
 
+use super::claimant::{Facts, Limits, ROUND, Request, Standing};
 use super::error::Error;
-use super::format::{self, Action, Command, Effect, Outcome, Query, Refusal, Reply, refusal};
-use super::legacy;
+use super::format::{Action, Command, Effect, Outcome, Query, Reply, Text};
+use super::legacy::{self, Level};
 use super::operation::Operation;
+use super::reply::{self, invalid_reply, millis};
 use super::state::Shared;
-use super::tenure::Limits;
 
 /// Maximum number of calls that wait at the same time, in a client and its clones.
 pub const MAX_WAITS: usize = 4096;
 
-/// A wait reads the state of one node. After this time, it confirms with a linearizable query that
-/// nothing has happened, because the node may be disconnected.
-const ROUND: Duration = Duration::from_secs(3);
 /// The requests of a wait get at least this time, and three election timeouts, so that an election is
 /// not an outage.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 enum Endpoint {
@@ -57,7 +56,7 @@ macro_rules! with_client {
 pub(super) struct Connection {
     endpoint: Endpoint,
     /// The limit of each request and each wait. `None`: `request_timeout_ms`, and no limit for waits.
-    timeout: Option<Duration>,
+    pub timeout: Option<Duration>,
     /// Number of calls that wait.
     waits: Arc<AtomicUsize>,
     member_level: Arc<legacy::MemberLevel>,
@@ -95,15 +94,31 @@ impl Connection {
         }
     }
 
-    /// Returns the client of the node, unless this is a remote client.
-    pub fn as_member(&self) -> Option<Client<Shared>> {
+    /// Returns the name of the node, unless this is a remote client.
+    pub fn member_name(&self) -> Option<Text> {
         let Endpoint::Member(client) = &self.endpoint else { return None };
-        Some(self.timeout.map_or(client.clone(), |timeout| client.within(timeout)))
+        Some(client.node().check_committed_entry().node.into())
     }
 
     pub fn as_remote(&self) -> Option<&Remote> {
         let Endpoint::Remote(client) = &self.endpoint else { return None };
         Some(client.cluster())
+    }
+
+    pub fn facts(&self) -> Facts {
+        let standing = match &self.endpoint {
+            Endpoint::Member(client) => client.node().standing(),
+            Endpoint::Remote(_) => None,
+        };
+        Facts {
+            standing: standing
+                .map(|(fencing_token, confirmed_at)| Standing { fencing_token, confirmed_at }),
+            level: Level::of(self.feature_level()),
+            cluster_changes: self.cluster_changes(),
+            unix_us: unix_time_us(),
+            // This comes last, so that it includes a suspension of the process.
+            now: monotonic_time(),
+        }
     }
 
     pub fn client_side(&self) -> &ClientSide {
@@ -133,7 +148,7 @@ impl Connection {
     }
 
     /// Returns a detached connection whose requests overtake the other ones of a remote client.
-    pub fn urgent(&self) -> Connection {
+    fn urgent(&self) -> Connection {
         let mut connection = self.detached();
         if let Endpoint::Remote(client) = &mut connection.endpoint {
             *client = client.urgent();
@@ -164,13 +179,12 @@ impl Connection {
         with_client!(self, client => client.command_as(tracking, command))
     }
 
-    /// Sends a command at once, and returns the wait for its reply. This is `None` if the command names
-    /// a session that has ended.
-    fn start_command<T: DeserializeOwned>(
+    /// Sends a command at once, and returns the wait for its reply.
+    fn start_command(
         &self,
         tracking: Tracking,
         action: Result<Action, Error>,
-    ) -> impl Future<Output = Result<Option<T>, Error>> + use<T> {
+    ) -> impl Future<Output = Result<Output, Error>> + use<> {
         let action = action.and_then(|it| it.check_limits().map(|()| it).map_err(Error::Limit));
         let failure = action.as_ref().err().cloned();
         let sent = self.send(tracking, action.map_err(|error| error.to_string()));
@@ -179,25 +193,8 @@ impl Connection {
         async move {
             let (reply, _connection) = (sent.await, connection);
             failure.map_or(Ok(()), Err)?;
-            match format::parse_reply(&reply?.0).map_err(invalid_reply)? {
-                Ok(answer) => Ok(Some(answer)),
-                Err((reason, _)) if reason == refusal::OLD_SESSION => Ok(None),
-                Err(refusal) => Err(error_of(refusal)),
-            }
+            Ok(reply?.0)
         }
-    }
-
-    /// Commits a command of a claim. Returns `None` if it names a session that has ended.
-    pub async fn try_command<T: DeserializeOwned>(
-        &self,
-        action: Action,
-    ) -> Result<Option<T>, Error> {
-        self.start_command(Tracking::Claim, Ok(action)).await
-    }
-
-    /// Commits a command of a claim that names no session.
-    pub async fn command<T: DeserializeOwned>(&self, action: Action) -> Result<T, Error> {
-        self.start_write(Tracking::Claim, Ok(action)).await
     }
 
     /// Like `start_command`, for a command that names no session.
@@ -207,7 +204,19 @@ impl Connection {
         action: Result<Action, Error>,
     ) -> impl Future<Output = Result<T, Error>> + use<T> {
         let sent = self.start_command(tracking, action);
-        async move { sent.await?.ok_or_else(|| invalid_reply("it refuses a session")) }
+        async move { reply::required(reply::of_command(&sent.await?)?) }
+    }
+
+    /// Sends a request of the claimant at its first poll.
+    pub async fn request(self, request: Request) -> Result<Output, Error> {
+        match request {
+            Request::Command(action) => self.start_command(Tracking::Claim, Ok(action)).await,
+            Request::Urgent(action) => {
+                self.urgent().start_command(Tracking::Claim, Ok(action)).await
+            }
+            Request::Ask(query) => self.detached().read_output(&query, false).await,
+            Request::Watch(query) => self.detached().read_output(&query, true).await,
+        }
     }
 
     /// Starts the command of a call, unless it could not be encoded, and converts its reply.
@@ -238,12 +247,13 @@ impl Connection {
         query: &Query,
         may_wait: bool,
     ) -> Result<Option<T>, Error> {
+        reply::answer(&self.read_output(query, may_wait).await?)
+    }
+
+    async fn read_output(&self, query: &Query, may_wait: bool) -> Result<Output, Error> {
         let request = query.request_at(self.feature_level(), may_wait);
         let answer = with_client!(self, client => client.read_output(request)).await?;
-        let answer = answer.ok_or("it is nested too deeply".into());
-        answer.and_then(|it| format::parse_answer(&it)).map_err(|error| {
-            RequestError::Invalid { reason: format!("the answer has another type: {error}") }.into()
-        })
+        answer.ok_or_else(|| reply::other_type("it is nested too deeply"))
     }
 
     /// Sends a linearizable query. Returns `None` if it has no answer yet.
@@ -304,11 +314,6 @@ impl Connection {
             .map_err(Error::Unread)
     }
 
-    /// Waits for a moment before the next attempt.
-    pub async fn pause(&self) -> Result<(), Error> {
-        self.watch::<()>(&Query::Pause, PAUSE).await.map(drop)
-    }
-
     /// Returns a check that fails when the time of `within` has passed, for a call of several requests.
     pub fn timer(&self) -> impl Fn() -> Result<(), Error> + use<> {
         let ends_at = self.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -346,16 +351,8 @@ impl Wait {
         if self.time_left().is_zero() { Err(Error::TimedOut) } else { Ok(()) }
     }
 
-    /// Waits for the answer to a query, for the end of the time, or for an outage.
-    pub async fn until<T: DeserializeOwned>(&self, query: &Query) -> Result<T, Error> {
-        loop {
-            if let Some(answer) = self.round(query).await? {
-                return Ok(answer);
-            }
-        }
-    }
-
-    /// Like `until`, but returns `None` after a few seconds without an answer.
+    /// Waits for the answer to a query, for the end of the time, or for an outage. Returns `None` after a
+    /// few seconds without an answer.
     pub async fn round<T: DeserializeOwned>(&self, query: &Query) -> Result<Option<T>, Error> {
         let time = self.time_left().min(ROUND);
         if !time.is_zero()
@@ -374,25 +371,4 @@ impl Drop for Wait {
     fn drop(&mut self) {
         self.connection.waits.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Returns the error for a command that the state machine has refused.
-pub(super) fn error_of((reason, text): Refusal) -> Error {
-    if reason == refusal::LIMIT {
-        return Error::Limit(text);
-    }
-    let reason = format!(
-        "the cluster has refused the call ({reason}); upgrade all members, and remove the key \
-         max_feature_level"
-    );
-    RequestError::Invalid { reason }.into()
-}
-
-pub(super) fn invalid_reply(reason: impl std::fmt::Display) -> Error {
-    Error::Value(format!("the reply is not one of the state machine `Shared`: {reason}"))
-}
-
-/// Rounds up, so that a period never ends early.
-pub(super) fn millis(period: Duration) -> u64 {
-    period.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }

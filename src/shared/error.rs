@@ -4,6 +4,8 @@ use std::fmt;
 
 use crate::{CloseError, RequestError};
 
+use super::format::{Fate, Revocation};
+
 /// An error of a map, a counter, a queue, a lock or a transaction.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -15,9 +17,8 @@ pub enum Error {
     /// works, and has confirmed that the awaited event has not happened, or has not sent all pages of a
     /// large read yet.
     TimedOut,
-    /// The client has lost the lock, the job or the held key: its node was marked down or stopped,
-    /// the cluster has not confirmed it in time, or another client has ended it.
-    Lost,
+    /// The client has lost the lock, the job or the held key, for this reason.
+    Lost(Loss),
     /// The request would exceed the limit that the text describes. Nothing has changed.
     Limit(String),
     /// A value cannot be encoded, or a stored value has another type.
@@ -35,6 +36,57 @@ pub enum Error {
     /// [`flush`](super::SharedClient::flush) has found writes that have failed, and whose results were
     /// dropped.
     Unread(CloseError),
+}
+
+/// The reason why a lock, a job or a held key is no longer held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Loss {
+    /// The cluster has not confirmed it in time, has marked its member down, or was restored.
+    Outage,
+    /// A client has [broken](super::Lock::break_lock) the lock.
+    Broken,
+    /// Another call [holds](super::Map::hold) the key now.
+    TakenOver,
+    /// A client has removed the key.
+    Removed,
+    /// The program has not called [`keep_alive`](super::SharedClient::keep_alive) in time.
+    Watchdog,
+    /// This process has released it, or has ended its node or its remote client.
+    Ended,
+}
+
+impl Loss {
+    pub(super) fn of(fate: Fate) -> Option<Loss> {
+        match fate {
+            Fate::Exists(exists) => (!exists).then_some(Loss::Outage),
+            Fate::Revoked(cause) => Some(cause.into()),
+        }
+    }
+}
+
+impl From<Revocation> for Loss {
+    fn from(cause: Revocation) -> Loss {
+        match cause {
+            Revocation::Broken => Loss::Broken,
+            Revocation::TakenOver => Loss::TakenOver,
+            Revocation::Removed => Loss::Removed,
+        }
+    }
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Loss::Outage => "of an outage: the cluster has not confirmed it in time",
+            Loss::Broken => "a client has broken the lock",
+            Loss::TakenOver => "another call has taken the key over",
+            Loss::Removed => "a client has removed the key",
+            Loss::Watchdog => "the watchdog has expired: keep_alive was not called in time",
+            Loss::Ended => "this process has ended it",
+        })
+    }
 }
 
 impl Error {
@@ -58,11 +110,9 @@ impl fmt::Display for Error {
             Error::Request(error) => error.fmt(f),
             Error::Unread(error) => error.fmt(f),
             Error::TimedOut => f.write_str("the wait has timed out; the cluster works"),
-            Error::Lost => f.write_str(
-                "the lock, the job or the held key is no longer held: this process has ended it, or \
-                 it was lost, because the node was marked down or stopped, the cluster has not \
-                 confirmed it in time, or another client has ended it",
-            ),
+            Error::Lost(cause) => {
+                write!(f, "the lock, the job or the held key is no longer held, because {cause}")
+            }
             Error::Limit(reason) | Error::Value(reason) => f.write_str(reason),
             Error::Conflict { map, key, version } => {
                 write!(f, "the transaction has changed nothing, because {key:?} in {map:?} ")?;

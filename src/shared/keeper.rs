@@ -1,218 +1,265 @@
-//! The thread of a client that confirms its claims, reports their loss, and repeats releases until
-//! they are committed.
+//! Connects a `Claimant` to its client: sends its requests, and gives it their replies and the time.
 //!
-//! A client can have thousands of claims. So they share their confirmations, and the thread visits
-//! them only when one of them is due, or when something has happened.
+//! Each caller does this work for all. So the reply to a wait needs only the task that waits, and the
+//! thread of the keeper runs only for the deadlines and replies that remain.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError};
+use parking_lot::{Condvar, Mutex};
 
-use crate::{RequestError, Status, monotonic_time};
+use crate::api::client::ledger::Ledger;
+use crate::monotonic_time;
+use crate::runtime::client_side::Releasable;
+use crate::types::encoding::output::Output;
 
-use super::claim::{self, Claim};
+use super::claimant::{Claimant, Facts, RequestId, Task, WaitId};
 use super::connection::Connection;
 use super::error::Error;
-use super::format::{ClaimId, End};
-use super::operation::Operation;
-use super::tenure::{Step, Tenure};
+use super::format::ClaimId;
 
-/// Interval at which the thread checks its duties, while it has any.
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Maximum number of leases in one renewal, which then has about 11 kB. The keeper lowers it if the
-/// node refuses this size.
-const MAX_RENEWED: usize = 256;
+/// Time after a reply at which the thread handles it, together with all that have followed.
+const BATCH_TIME: Duration = Duration::from_millis(10);
+/// The clock of a sleep stops while the machine is suspended, and that of the deadlines does not.
+const MAX_SLEEP: Duration = Duration::from_millis(250);
 
-pub(super) enum Duty {
-    /// Keeps a claim until it is released.
-    Keep(Arc<Claim>),
-    /// The claim no longer exists.
-    Forget(ClaimId),
-    /// Withdraws a waiting claim at this time, unless another poll has followed this one.
-    ExpectPoll {
-        claim: Weak<Claim>,
-        after: u64,
-        due_at: Duration,
-    },
-    Release {
-        claim: Arc<Claim>,
-        end: End,
-        sent: Operation<bool>,
-    },
+type Reply = Pin<Box<dyn Future<Output = Result<Output, Error>> + Send>>;
+
+/// The thread ends after the drop of this handle, when all claims are released.
+pub(super) struct KeeperHandle(pub Arc<Keeper>);
+
+pub(super) struct Keeper {
+    ledger: Arc<Ledger>,
+    /// `None` after the end, so that it keeps no node.
+    state: Mutex<Option<State>>,
+    bell: Arc<Bell>,
 }
 
-impl Duty {
-    /// Sends a release in the calling thread, so that it precedes the thread's later commands.
-    pub fn release(claim: &Arc<Claim>, end: End) -> Duty {
-        let (connection, command) = (claim.connection.clone(), claim.release_command(end));
-        let sent = Operation::start(async move { connection.command(command).await });
-        Duty::Release { claim: Arc::clone(claim), end, sent }
+struct State {
+    claimant: Claimant,
+    /// Does not keep its node or its remote client running.
+    connection: Connection,
+    pending: BTreeMap<RequestId, (Reply, Waker)>,
+    has_handle: bool,
+}
+
+/// Receives the signals of the replies. Their threads must not wait for the `State`.
+struct Bell {
+    signals: Mutex<Signals>,
+    thread: Condvar,
+}
+
+struct Signals {
+    replies: Vec<RequestId>,
+    wakers: BTreeMap<Sleeper, Waker>,
+    last_number: u64,
+    /// When the thread runs next.
+    wakes_at: Duration,
+}
+
+/// A future of the program.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Sleeper {
+    Wait(WaitId),
+    /// One of the futures that wait for the loss of a claim.
+    Loss(ClaimId, u64),
+}
+
+impl Bell {
+    fn wake_thread(&self, signals: &mut Signals, at: Duration) {
+        if at < signals.wakes_at {
+            signals.wakes_at = at;
+            self.thread.notify_one();
+        }
     }
 }
 
-#[derive(Default)]
-struct Keeper {
-    claims: BTreeMap<ClaimId, Arc<Claim>>,
-    /// When the first of the `claims` is due.
-    next_visit_at: Duration,
-    /// The fencing token of the member and the `cluster_changes` at the last visit.
-    visited_with: (Option<u64>, u64),
-    /// The pending requests for the claims of the member, and for those with leases. They update
-    /// their claims themselves.
-    confirmations: Vec<Operation<()>>,
-    renewals: Vec<Operation<()>>,
-    max_renewed: usize,
-    duties: Vec<Duty>,
+struct ReplyWaker {
+    bell: Arc<Bell>,
+    request: RequestId,
+    wait: Option<WaitId>,
+}
+
+impl Wake for ReplyWaker {
+    fn wake(self: Arc<Self>) {
+        let mut signals = self.bell.signals.lock();
+        signals.replies.push(self.request);
+        self.bell.wake_thread(&mut signals, monotonic_time() + BATCH_TIME);
+        let task = self.wait.and_then(|id| signals.wakers.remove(&Sleeper::Wait(id)));
+        drop(signals);
+        task.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl KeeperHandle {
+    pub fn start(connection: &Connection) -> Result<KeeperHandle, Error> {
+        // Forked processes would repeat the numbers of any generator in memory.
+        let client = getrandom::u64()
+            .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
+        let state = State {
+            claimant: Claimant::new(client, connection.member_name()),
+            connection: connection.for_keeper(),
+            pending: BTreeMap::new(),
+            has_handle: true,
+        };
+        let (replies, wakers) = Default::default();
+        let signals = Signals { replies, wakers, last_number: 0, wakes_at: Duration::MAX }.into();
+        let keeper = Arc::new(Keeper {
+            ledger: Arc::clone(connection.client_side().ledger()),
+            state: Mutex::new(Some(state)),
+            bell: Arc::new(Bell { signals, thread: Condvar::new() }),
+        });
+        let of_thread = Arc::clone(&keeper);
+        let thread = thread::Builder::new().name("kontiki-shared".to_string());
+        let spawned = thread.spawn(move || of_thread.run());
+        spawned.map_err(|error| Error::Limit(format!("cannot start a thread: {error}")))?;
+        connection.client_side().add_claims(Arc::downgrade(&keeper) as Weak<Keeper>);
+        Ok(KeeperHandle(keeper))
+    }
+}
+
+impl Drop for KeeperHandle {
+    fn drop(&mut self) {
+        self.0.with_state(None, |state, _| state.has_handle = false);
+    }
 }
 
 impl Keeper {
-    fn check(&mut self, has_client: bool) {
-        for duty in std::mem::take(&mut self.duties) {
-            let rest = self.perform(duty, has_client);
-            self.duties.extend(rest);
-        }
-        let (mut has_replies, mut is_too_large) = (false, false);
-        for requests in [&mut self.confirmations, &mut self.renewals] {
-            requests.retain_mut(|request| {
-                let Poll::Ready(result) = poll(request) else { return true };
-                has_replies = true;
-                is_too_large |= result.is_err_and(|error| exceeds_limit(&error));
-                false
-            });
-        }
-        if is_too_large {
-            self.max_renewed = self.max_renewed.div_ceil(4);
-        }
-        // All claims have the same node or remote client.
-        let Some(connection) = self.claims.values().next().map(|it| it.connection.clone()) else {
-            self.confirmations.clear();
-            self.renewals.clear();
-            return;
-        };
-        let status = connection.as_member().map(|member| member.node().check_committed_entry());
-        let current =
-            (status.as_ref().and_then(|it| it.fencing_token), connection.cluster_changes());
-        let has_changed = std::mem::replace(&mut self.visited_with, current) != current;
-        if has_replies || has_changed || monotonic_time() >= self.next_visit_at {
-            self.visit_claims(&connection, status.as_ref());
-        }
+    /// Calls the claimant. Returns `None` in a forked child, which does not own the claims of its parent,
+    /// and after the end.
+    pub fn call<T>(&self, function: impl FnOnce(&mut Claimant, &Facts) -> T) -> Option<T> {
+        self.with_state(None, |state, facts| function(&mut state.claimant, facts))
     }
 
-    /// Does what is due. Returns the duty that remains.
-    fn perform(&mut self, duty: Duty, has_client: bool) -> Option<Duty> {
-        match duty {
-            Duty::Keep(claim) => {
-                // The member may have been marked down before the last visit. This call notices it.
-                claim.time_left();
-                self.next_visit_at =
-                    self.next_visit_at.min(claim.update(|it, _| it.next_step_at()));
-                self.claims.insert(claim.id, claim);
-            }
-            Duty::Forget(id) => _ = self.claims.remove(&id),
-            Duty::ExpectPoll { ref claim, after, due_at } => {
-                let claim = claim.upgrade().filter(|claim| claim.last_poll() == after)?;
-                if monotonic_time() < due_at {
-                    return Some(duty);
-                }
-                let is_withdrawn = claim.update(|tenure, _| tenure.withdraw());
-                return is_withdrawn.then(|| Duty::release(&claim, End::Unused));
-            }
-            Duty::Release { claim, end, mut sent } => match poll(&mut sent) {
-                Poll::Pending => return Some(Duty::Release { claim, end, sent }),
-                // A lease ends by itself, so it need not keep a dropped client running.
-                Poll::Ready(Err(error))
-                    if error.is_outage() && (has_client || !claim.has_lease()) =>
-                {
-                    return Some(Duty::release(&claim, end));
-                }
-                Poll::Ready(_) => _ = self.claims.remove(&claim.id),
-            },
-        }
-        None
-    }
-
-    fn visit_claims(&mut self, connection: &Connection, status: Option<&Status>) {
-        let (mut needs_confirmation, mut needs_renewal) = (false, false);
-        self.next_visit_at = Duration::MAX;
-        self.claims.retain(|_, claim| {
-            status.inspect(|status| claim.check_member(status));
-            let (step, next_at) = claim.update(|it, now| (it.next_step(now), it.next_step_at()));
-            claim.wake_if_lost();
-            match step {
-                Step::Wait => {}
-                Step::Confirm if claim.has_lease() => needs_renewal = true,
-                Step::Confirm => needs_confirmation = true,
-                Step::Release => self.duties.push(Duty::release(claim, End::NotDone)),
-                Step::Forget => return false,
-            }
-            self.next_visit_at = self.next_visit_at.min(next_at);
-            true
+    /// Like `call`. If the function returns `None`, the task is woken when this may have changed.
+    pub fn poll<T>(
+        &self,
+        sleeper: Sleeper,
+        waker: &Waker,
+        function: impl FnOnce(&mut Claimant, &Facts) -> Option<T>,
+    ) -> Poll<Option<T>> {
+        let waker = waker.clone();
+        let polled = self.with_state(Some(sleeper), |state, facts| {
+            let result = function(&mut state.claimant, facts);
+            let mut signals = self.bell.signals.lock();
+            let old = result.is_none().then(|| signals.wakers.insert(sleeper, waker));
+            (result, old)
         });
-        let batch = |has_lease: bool| {
-            let claims = self.claims.values().filter(move |claim| claim.has_lease() == has_lease);
-            claims.filter(|claim| claim.update(Tenure::may_join_confirmation)).cloned()
-        };
-        // If a confirmation fails, its claims are lost at their deadlines.
-        if needs_confirmation
-            && self.confirmations.is_empty()
-            && let Some(member) = connection.as_member()
-        {
-            let confirm = claim::confirm(member, batch(false).collect());
-            self.confirmations.push(Operation::start(confirm));
+        polled.map_or(Poll::Ready(None), |(result, _old)| {
+            result.map_or(Poll::Pending, |it| Poll::Ready(Some(it)))
+        })
+    }
+
+    /// Returns a new future's key for `poll`.
+    pub fn sleeper_of_loss(&self, id: ClaimId) -> Option<Sleeper> {
+        let mut signals = (!self.ledger.is_forked()).then(|| self.bell.signals.lock())?;
+        signals.last_number += 1;
+        Some(Sleeper::Loss(id, signals.last_number))
+    }
+
+    pub fn remove_sleeper(&self, sleeper: Sleeper) {
+        if !self.ledger.is_forked() {
+            let _waker = self.bell.signals.lock().wakers.remove(&sleeper);
         }
-        if needs_renewal && self.renewals.is_empty() {
-            let claims = Vec::from_iter(batch(true));
-            let batches = claims.chunks(self.max_renewed);
-            self.renewals.extend(batches.map(|claims| renew(connection, claims)));
+    }
+
+    /// `caller` is the future that is being polled.
+    fn with_state<T>(
+        &self,
+        caller: Option<Sleeper>,
+        function: impl FnOnce(&mut State, &Facts) -> T,
+    ) -> Option<T> {
+        // A forked child may have inherited the lock in any state.
+        let mut slot = (!self.ledger.is_forked()).then(|| self.state.lock())?;
+        let state = slot.as_mut()?;
+        let mut woken = Vec::new();
+        // The state of the node is at least as new as these replies.
+        let replies = std::mem::take(&mut self.bell.signals.lock().replies);
+        let replies = Vec::from_iter(replies.into_iter().filter_map(|id| state.take_reply(id)));
+        let facts = state.connection.facts();
+        replies.into_iter().for_each(|(id, reply)| state.claimant.on_reply(id, reply, &facts));
+        self.perform_tasks(state, &mut woken);
+        // The caller sees the effects of the replies itself.
+        woken.retain(|(sleeper, _)| Some(*sleeper) != caller);
+        let result = function(state, &facts);
+        self.perform_tasks(state, &mut woken);
+        let wakes_at = state.claimant.deadline();
+        let ended = slot.take_if(|state| !state.has_handle && state.claimant.is_idle());
+        let wakes_at = if ended.is_some() { Duration::ZERO } else { wakes_at };
+        self.bell.wake_thread(&mut self.bell.signals.lock(), wakes_at);
+        drop(slot);
+        if let Some(state) = ended {
+            state.connection.client_side().remove_claims(self);
+        }
+        woken.into_iter().for_each(|(_, waker)| waker.wake());
+        Some(result)
+    }
+
+    /// Sends the requests in the calling thread, so that they precede its later commands.
+    fn perform_tasks(&self, state: &mut State, woken: &mut Vec<(Sleeper, Waker)>) {
+        while let tasks = state.claimant.take_tasks()
+            && !tasks.is_empty()
+        {
+            for task in tasks {
+                let sleepers = match task {
+                    Task::Send { id, request, timeout, wait } => {
+                        let reply = Box::pin(state.connection.within(timeout).request(request));
+                        let waker = ReplyWaker { bell: Arc::clone(&self.bell), request: id, wait };
+                        state.pending.insert(id, (reply, Arc::new(waker).into()));
+                        if let Some((id, reply)) = state.take_reply(id) {
+                            state.claimant.on_reply(id, reply, &state.connection.facts());
+                        }
+                        continue;
+                    }
+                    Task::Cancel(id) => {
+                        state.pending.remove(&id);
+                        continue;
+                    }
+                    Task::WakeWait(id) => Sleeper::Wait(id)..=Sleeper::Wait(id),
+                    Task::WakeLost(id) => Sleeper::Loss(id, 0)..=Sleeper::Loss(id, u64::MAX),
+                };
+                let wakers = &mut self.bell.signals.lock().wakers;
+                let sleepers = Vec::from_iter(wakers.range(sleepers).map(|(sleeper, _)| *sleeper));
+                woken.extend(sleepers.iter().filter_map(|sleeper| wakers.remove_entry(sleeper)));
+            }
+        }
+    }
+
+    fn run(&self) {
+        while self.call(Claimant::on_time).is_some() {
+            let mut signals = self.bell.signals.lock();
+            while let Some(rest) = signals.wakes_at.checked_sub(monotonic_time()) {
+                match signals.wakes_at {
+                    Duration::MAX => self.bell.thread.wait(&mut signals),
+                    _ => _ = self.bell.thread.wait_for(&mut signals, rest.min(MAX_SLEEP)),
+                }
+            }
+            signals.wakes_at = Duration::MAX;
         }
     }
 }
 
-/// Starts a renewal. If a repetition would fail, too, the claims are lost at once.
-fn renew(connection: &Connection, claims: &[Arc<Claim>]) -> Operation<()> {
-    let (connection, claims) = (connection.clone(), claims.to_vec());
-    Operation::start(async move {
-        let may_repeat =
-            |error: &Error| error.is_outage() || exceeds_limit(error) && claims.len() > 1;
-        let result = claim::renew(&connection, claims.clone()).await;
-        if result.as_ref().is_err_and(|error| !may_repeat(error)) {
-            claims.iter().for_each(|claim| claim.update(Tenure::on_ended));
-        }
-        result
-    })
+impl State {
+    fn take_reply(&mut self, id: RequestId) -> Option<(RequestId, Result<Output, Error>)> {
+        let (reply, waker) = self.pending.get_mut(&id)?;
+        let Poll::Ready(reply) = reply.as_mut().poll(&mut Context::from_waker(waker)) else {
+            return None;
+        };
+        self.pending.remove(&id);
+        Some((id, reply))
+    }
 }
 
-fn exceeds_limit(error: &Error) -> bool {
-    matches!(error, Error::Request(RequestError::TooLarge { .. }))
-}
+impl Releasable for Keeper {
+    fn lose(&self) -> bool {
+        self.call(Claimant::lose_all).unwrap_or(false)
+    }
 
-fn poll<T>(operation: &mut Operation<T>) -> Poll<Result<T, Error>> {
-    Pin::new(operation).poll(&mut Context::from_waker(Waker::noop()))
-}
-
-/// Starts the thread. It ends when all senders are dropped and no duty is left.
-pub(super) fn spawn() -> std::io::Result<Sender<Duty>> {
-    let (sender, queue) = crossbeam_channel::unbounded();
-    thread::Builder::new().name("kontiki-shared".to_string()).spawn(move || run(&queue))?;
-    Ok(sender)
-}
-
-fn run(queue: &Receiver<Duty>) {
-    while let Ok(first) = queue.recv() {
-        let mut keeper =
-            Keeper { duties: vec![first], max_renewed: MAX_RENEWED, ..Keeper::default() };
-        while !keeper.duties.is_empty() || !keeper.claims.is_empty() {
-            thread::sleep(CHECK_INTERVAL);
-            keeper.duties.extend(queue.try_iter());
-            let last = queue.try_recv();
-            let has_client = !matches!(last, Err(TryRecvError::Disconnected));
-            keeper.duties.extend(last);
-            keeper.check(has_client);
-        }
+    fn release(&self) {
+        self.call(Claimant::release_all);
     }
 }

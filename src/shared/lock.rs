@@ -9,10 +9,11 @@ use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
 use super::claimer::{Claimer, OwnedClaim};
-use super::error::Error;
+use super::error::{Error, Loss};
 use super::format::{Action, End, Query, Target, Text};
 use super::listing::Owner;
 use super::operation::Operation;
+use super::reply::millis;
 use super::value::encode_value;
 use super::writes;
 
@@ -27,17 +28,25 @@ pub struct Lock {
     claimer: Claimer,
     name: Text,
     value: Result<Option<Text>, Error>,
+    at_least_ms: u64,
 }
 
 impl Lock {
     pub(super) fn new(claimer: Claimer, name: Text) -> Lock {
-        Lock { claimer, name, value: Ok(None) }
+        Lock { claimer, name, value: Ok(None), at_least_ms: 0 }
     }
 
     /// Returns a handle that publishes a value while it owns the lock, such as the address of a
     /// leader. Others read it with [`owner`](Lock::owner).
     pub fn publishing<V: Serialize + DeserializeOwned>(&self, value: &V) -> Lock {
         Lock { value: encode_value(value, self.claimer.checks_values).map(Some), ..self.clone() }
+    }
+
+    /// Returns a handle whose lock stays taken for this much cluster time, even if its owner releases it
+    /// earlier or fails. So a job that several hosts start at about the same time runs once. A
+    /// [break](Lock::break_lock) ends this time. It has no effect below feature level 4.
+    pub fn at_least(&self, time: Duration) -> Lock {
+        Lock { at_least_ms: millis(time), ..self.clone() }
     }
 
     /// Waits for the lock. Waiters receive it in order, and also exclude other calls of the same
@@ -51,8 +60,9 @@ impl Lock {
     }
 
     async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
-        let target = Target::Lock { name: self.name, may_wait, value: self.value? };
-        Ok(LockGuard(self.claimer.acquire(target).await?.0))
+        let Lock { claimer, name, value, at_least_ms } = self;
+        let target = Target::Lock { name, may_wait, value: value?, at_least_ms };
+        Ok(LockGuard(claimer.acquire(target).await?.0))
     }
 
     /// Takes the lock if it is free, and never waits for a release. Like [`acquire`](Lock::acquire),
@@ -76,8 +86,8 @@ impl Lock {
     /// Takes the lock from the [`owner`](Lock::owner) with this token. Returns `false` if the lock
     /// has another owner, or none.
     ///
-    /// The guard is lost at its next confirmation. The next owner waits until the former one has
-    /// released the lock, but at most for its lease or its lock delay. If you know that its process
+    /// The guard is lost at once. The next owner waits until the former one has released the lock, or
+    /// its lease or its member has failed. If you know that its process
     /// has ended, break the lock with a client
     /// [`without_lock_delay`](super::SharedClient::without_lock_delay). This also ends the wait
     /// after an earlier break with the same token, or any [`LockDelay`](super::LockDelay).
@@ -105,13 +115,18 @@ impl LockGuard {
     /// directly after a pause of the process or the machine. Once it is `false`, it stays `false`,
     /// and the client releases the lock by itself.
     pub fn is_held(&self) -> bool {
-        !self.time_left().is_zero()
+        self.loss().is_none()
+    }
+
+    /// Returns why the lock is lost, or `None` while it is held. Never blocks.
+    pub fn loss(&self) -> Option<Loss> {
+        self.0.loss()
     }
 
     /// Returns the time until the lock is lost, unless the cluster confirms it again or the node
     /// stops. It is zero if the lock is lost. Never blocks.
     pub fn time_left(&self) -> Duration {
-        self.0.time_left()
+        self.0.claim.time_left().unwrap_or_default()
     }
 
     /// Waits until [`is_held`](LockGuard::is_held) is `false`, or the lock is released. Stop the work

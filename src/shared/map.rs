@@ -7,15 +7,15 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::client::ledger::WriteKind;
+use crate::api::client::ledger::{Tracking, WriteKind};
 
 use super::attention::wait_for;
 use super::changes::{Changes, Keys, Versioned, Watcher};
-use super::claimer::{Claimer, OwnedClaim};
-use super::connection::millis;
-use super::error::Error;
-use super::format::{Action, End, Query, Target, Text};
+use super::claimer::{Claim, Claimer, OwnedClaim};
+use super::error::{Error, Loss};
+use super::format::{Action, Effect, End, HeldClaim, HoldMode, Outcome, Query, Target, Text};
 use super::operation::Operation;
+use super::reply::{millis, required};
 use super::value::encode_value;
 use super::writes;
 
@@ -86,9 +86,16 @@ impl<V> Map<V> {
         expected: Option<u64>,
         finish: fn(Option<u64>) -> T,
     ) -> Operation<T> {
-        let write = value.map(|value| {
+        if let Ok(None) = value {
+            self.claimer.forget_key(&self.name, key);
+        }
+        let write = value.and_then(|value| {
+            // A missing key may be one that this client has lost.
+            if expected == Some(0) {
+                self.claimer.claim_of_key(&self.name, key)?;
+            }
             let ttl_ms = self.ttl_ms.filter(|_| value.is_some());
-            Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms }
+            Ok(Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms })
         });
         self.claimer.connection.write(kind, write, finish)
     }
@@ -106,9 +113,30 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         })
     }
 
-    /// Sets a key, and returns its version.
+    /// Sets a key, and returns its version. If this client has [held](Map::hold) the key and lost it, the
+    /// call fails with [`Error::Lost`], until the client holds the key again or removes it.
     pub fn put(&self, key: &str, value: &V) -> Operation<u64> {
+        if let Some(claim) = self.claimer.claim_of_key(&self.name, key).transpose() {
+            return self.put_if_held(claim, key, value);
+        }
         self.write(&writes::PUT, key, self.encode(value).map(Some), None, Option::unwrap_or_default)
+    }
+
+    fn put_if_held(&self, claim: Result<Claim, Error>, key: &str, value: &V) -> Operation<u64> {
+        let action = claim.clone().and_then(|claim| {
+            let (map, key, value) = (self.name.clone(), key.into(), self.encode(value)?);
+            let effects = vec![Effect::Put { map, key, value, ttl_ms: None }];
+            let claims = vec![HeldClaim { id: claim.id, is_done: false }];
+            Ok(Action::Transaction { claims, versions: Vec::new(), effects })
+        });
+        let sent = self.claimer.connection.start_write(Tracking::Write(&writes::PUT_HELD), action);
+        Operation::lazy(async move {
+            match sent.await? {
+                Outcome::Committed { mut versions, .. } => required(versions.pop()),
+                Outcome::Lost { cause, .. } => Err(claim?.on_lost(cause)),
+                Outcome::Conflict { .. } => required(None),
+            }
+        })
     }
 
     /// Sets a key if it has this version, or with `None` if it is missing. Returns the new version,
@@ -126,14 +154,36 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
     /// the lease or the member of this client.
     ///
-    /// It replaces an ordinary key, too. A later write changes the value, and the key stays held. The
-    /// guard is lost if the key is removed, or if another call holds it. No time to live applies.
+    /// It replaces an ordinary key, and takes over the key of another holder, such as the former process
+    /// of a service. But if this client has lost the key, it waits until no other client holds it.
+    ///
+    /// A later write changes the value, and the key stays held. No time to live applies.
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
-        let (Map { claimer, name: map, .. }, key) = (self.clone(), key.into());
-        let value = self.encode(value);
-        wait_for("hold", &self.name, async move {
-            Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value? }).await?.0))
+        wait_for("hold", &self.name, self.claim(key, value, HoldMode::Replace))
+    }
+
+    /// Like [`hold`](Map::hold), but returns `None` if the key exists. Needs feature level 4.
+    pub fn try_hold(&self, key: &str, value: &V) -> Operation<Option<HeldKey>> {
+        let held = self.claim(key, value, HoldMode::IfAbsent);
+        wait_for("try_hold", &self.name, async move {
+            match held.await {
+                Err(Error::TimedOut) => Ok(None),
+                result => result.map(Some),
+            }
         })
+    }
+
+    fn claim(
+        &self,
+        key: &str,
+        value: &V,
+        mode: HoldMode,
+    ) -> impl Future<Output = Result<HeldKey, Error>> + use<V> {
+        let (Map { claimer, name: map, .. }, key, value) =
+            (self.clone(), key.into(), self.encode(value));
+        async move {
+            Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value?, mode }).await?.0))
+        }
     }
 
     /// Waits until the map has changed after this version, and returns the changes. With version 0,
@@ -193,9 +243,14 @@ impl HeldKey {
 
     /// Returns whether this process still holds the key, like
     /// [`LockGuard::is_held`](super::LockGuard::is_held). Keys have no delay, so the key can be gone
-    /// or replaced until the next confirmation before this is `false`.
+    /// or replaced a moment before this is `false`.
     pub fn is_held(&self) -> bool {
-        !self.0.time_left().is_zero()
+        self.loss().is_none()
+    }
+
+    /// Returns why the key is lost, or `None` while it is held. Never blocks.
+    pub fn loss(&self) -> Option<Loss> {
+        self.0.loss()
     }
 
     /// Waits until the key is lost, like [`LockGuard::lost`](super::LockGuard::lost). Hold it again

@@ -25,16 +25,16 @@
 //   those of earlier releases.
 // - `client` creates the handles in `map`, `counter`, `lock`, `queue` and `transaction`. They send
 //   their requests through a `connection`, and return an `operation`. `changes` reads and watches a
-//   map, `listing` describes the structures, and `value` converts the values of the program. `writes`
+//   map, `listing` describes the structures, and `value` and `reply` convert values and replies. `writes`
 //   recognizes the refusal in a reply that nobody reads.
-// - Locks, jobs and held keys all use a `claim`, which the `claimer` acquires. `tenure` makes its
-//   decisions without I/O. The thread in `keeper` confirms and releases claims, and withdraws a wait
-//   that has lost the program's `attention`.
-// - `tests` runs `state` and `tenure` with faults. It mirrors the steps of `claimer` and `keeper`.
+// - Locks, jobs and held keys are claims. The `claimant` makes all decisions about them, without I/O.
+//   The `keeper` sends its requests, and `claimer` has the futures and guards of the program.
+//   `attention` notices a call for which nobody waits.
+// - `tests` runs `state` and `claimant` with faults.
 
 mod attention;
 mod changes;
-mod claim;
+mod claimant;
 mod claimer;
 mod client;
 mod connection;
@@ -48,8 +48,8 @@ mod lock;
 mod map;
 mod operation;
 mod queue;
+mod reply;
 mod state;
-mod tenure;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -60,7 +60,7 @@ pub use self::changes::{Changes, Versioned};
 pub use self::client::SharedClient;
 pub use self::connection::MAX_WAITS;
 pub use self::counter::Counter;
-pub use self::error::Error;
+pub use self::error::{Error, Loss};
 pub use self::format::{MAX_CLAIMS, MAX_LABEL_BYTES, MAX_LISTED, MAX_NAME_BYTES};
 pub use self::format::{MAX_STATE_BYTES, MAX_STEPS, MAX_VALUE_BYTES};
 pub use self::listing::{LockDelay, Owner, Structure, StructureKind};

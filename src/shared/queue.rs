@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
 use super::claimer::{Claimer, OwnedClaim};
-use super::connection::millis;
-use super::error::Error;
+use super::error::{Error, Loss};
 use super::format::{self, Action, Effect, End, Query, Target, Text};
 use super::operation::Operation;
+use super::reply::millis;
 use super::value::{decode_value, encode_value};
 use super::writes;
 
@@ -85,9 +85,13 @@ impl<J> Queue<J> {
                     return Ok(all);
                 }
                 check_time()?;
-                all.extend(page.into_iter().map(|format::Job { number, value, attempts }| {
-                    SetAsideJob { id: number, attempts, json: value.to_string() }
-                }));
+                all.extend(page.into_iter().map(
+                    |format::Job { number, value, attempts, .. }| SetAsideJob {
+                        id: number,
+                        attempts,
+                        json: value.to_string(),
+                    },
+                ));
             }
         })
     }
@@ -160,7 +164,7 @@ impl<J> Job<J> {
     }
 
     /// Returns the number of this attempt, from 1 on. An earlier attempt also counts if its worker
-    /// has died, even while it waited for the job.
+    /// has died after it had received the job.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -169,7 +173,12 @@ impl<J> Job<J> {
     /// [`LockGuard::is_held`](super::LockGuard::is_held). Jobs have no delay, so the next worker can
     /// start before this is `false`.
     pub fn is_held(&self) -> bool {
-        !self.claim.time_left().is_zero()
+        self.loss().is_none()
+    }
+
+    /// Returns why the job is lost, or `None` while it is held. Never blocks.
+    pub fn loss(&self) -> Option<Loss> {
+        self.claim.loss()
     }
 
     /// Waits until the job is lost, like [`LockGuard::lost`](super::LockGuard::lost).
@@ -181,6 +190,13 @@ impl<J> Job<J> {
     /// the queue then. [`Transaction::done`](super::Transaction::done) also stores results at once.
     pub fn done(self) -> Operation<()> {
         self.claim.release(End::Done)
+    }
+
+    /// Returns the job to its place without a failed attempt, for a worker that ends. The end of a node
+    /// or a remote client does the same. After 16 such returns, further ones count as attempts, because
+    /// the job may be what ends its workers.
+    pub fn put_back(self) -> Operation<()> {
+        self.claim.release(End::Interrupted)
     }
 }
 

@@ -6,9 +6,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use crate::api::client::ledger::WriteKind;
 use crate::types::encoding::output::Output;
 
-use super::connection::{error_of, invalid_reply};
-use super::error::Error;
+use super::error::{Error, Loss};
 use super::format::{Outcome, parse_reply};
+use super::reply::{error_of, invalid_reply};
 
 pub(super) const PUT: WriteKind = unconditional("put");
 pub(super) const REMOVE: WriteKind = unconditional("remove");
@@ -26,7 +26,8 @@ pub(super) const RETRY: WriteKind =
 pub(super) const BREAK_LOCK: WriteKind =
     WriteKind { name: "break_lock", refusal: |it| if_false(it, &"no owner has this token") };
 pub(super) const DONE: WriteKind =
-    WriteKind { name: "done", refusal: |it| if_false(it, &Error::Lost) };
+    WriteKind { name: "done", refusal: |it| refusal_in(it, |fate| Loss::of(fate).map(lost)) };
+pub(super) const PUT_HELD: WriteKind = WriteKind { name: "put", refusal: failed_condition };
 pub(super) const COMMIT: WriteKind = WriteKind { name: "commit", refusal: failed_condition };
 
 const fn unconditional(name: &'static str) -> WriteKind {
@@ -41,10 +42,14 @@ fn if_false(reply: &Output, reason: &dyn ToString) -> Option<String> {
     refusal_in(reply, |has_effect: bool| (!has_effect).then(|| reason.to_string()))
 }
 
+fn lost(cause: Loss) -> String {
+    Error::Lost(cause).to_string()
+}
+
 fn failed_condition(reply: &Output) -> Option<String> {
     refusal_in(reply, |outcome| match outcome {
         Outcome::Committed { .. } => None,
-        Outcome::Lost { .. } => Some(Error::Lost.to_string()),
+        Outcome::Lost { cause, .. } => Some(lost(cause.map_or(Loss::Outage, Loss::from))),
         Outcome::Conflict { .. } => Some("a conflict: a key has another version".to_string()),
     })
 }

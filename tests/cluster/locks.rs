@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use kontiki::shared::{Error, Operation, Shared, SharedClient};
+use kontiki::shared::{Error, Loss, Operation, Shared, SharedClient};
 use kontiki::{Client, Config, Remote, Request};
 use serde_json::{Value, json};
 
@@ -69,7 +69,10 @@ fn short_waits_for_the_loss_notice_it() {
     let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
     cluster.relay().cut_off(&[1]);
     until("the loss", || is_ready(guard.lost()));
-    assert_eq!((guard.time_left(), guard.release().wait()), (Duration::ZERO, Err(Error::Lost)));
+    assert_eq!(
+        (guard.time_left(), guard.release().wait()),
+        (Duration::ZERO, Err(Error::Lost(Loss::Outage)))
+    );
 }
 
 #[test]
@@ -128,7 +131,7 @@ fn claims_that_are_lost_in_an_outage_are_released() {
         (1..3).for_each(|node_index| cluster.node(node_index).start().unwrap());
         shared.lock("lock").acquire().wait().unwrap().release().wait().unwrap();
         assert!(!guard.is_held() && !job.is_held());
-        assert_eq!(job.done().wait(), Err(Error::Lost));
+        assert_eq!(job.done().wait(), Err(Error::Lost(Loss::Outage)));
         assert_eq!(queue.take().wait().unwrap().done().wait(), Ok(()));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::{fs, thread};
 
-use kontiki::shared::{Error, Shared, SharedClient};
+use kontiki::shared::{Error, Loss, Shared, SharedClient};
 use kontiki::{Config, Health, Remote, Request, RequestError, export};
 use serde_json::json;
 
@@ -116,7 +116,7 @@ fn follow_restore(added: usize) {
 
     assert_eq!(shared.counter("after").add(1).wait(), Ok(1));
     until("the loss of the lock", || !guard.is_held());
-    assert_eq!(guard.release().wait(), Err(Error::Lost));
+    assert_eq!(guard.release().wait(), Err(Error::Lost(Loss::Outage)));
     let changes = without_deadlock("the watch", || watcher.join().unwrap()).unwrap();
     let mut copy = BTreeMap::from([("undone".to_string(), 19)]);
     changes.apply_to(&mut copy);

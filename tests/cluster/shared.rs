@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use kontiki::shared::{Error, MAX_NAME_BYTES, MAX_VALUE_BYTES, MAX_WAITS, Shared, SharedClient};
+use kontiki::shared::{
+    Error, Loss, MAX_NAME_BYTES, MAX_VALUE_BYTES, MAX_WAITS, Shared, SharedClient,
+};
 use kontiki::{BoxError, Client, Config, Entry, Fatal, Remote, Replicated, Request};
 use kontiki::{RequestError, StateMachine, Topic, Watch};
 use serde::{Deserialize, Serialize};
@@ -157,7 +159,7 @@ fn an_owner_without_a_quorum_loses_its_lock_to_the_first_waiter() {
     assert_eq!((owner.token, owner.member.as_ref()), (next.token(), Some(&cluster.names[1])));
     assert!(next.token() > guard.token());
     cluster.relay().heal();
-    assert_eq!(guard.release().wait(), Err(Error::Lost));
+    assert_eq!(guard.release().wait(), Err(Error::Lost(Loss::Outage)));
     drop(next);
     second.wait().unwrap().release().wait().unwrap();
 }

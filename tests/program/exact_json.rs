@@ -56,7 +56,9 @@ fn owner_prints_integers_of_128_bits() {
     let line = format!(
         r#"{{"lock":"l","lock_delay":null,"owner":{{{owner}}},"waiter_count":0,"waiters":[]}}"#
     );
-    assert_eq!(site.run("owner l --json", 0), line + "\n");
+    let output = site.run("owner l --json", 0);
+    let (start, rest) = output.split_once(r#""held_for_seconds":"#).expect("the time");
+    assert_eq!(start.to_string() + rest.split_once(',').expect("more").1, line + "\n");
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn try_gives_up_without_a_message_and_leaves_no_waiter() {
 }
 
 #[test]
-fn at_least_keeps_the_lock_until_its_time_or_a_signal() {
+fn at_least_keeps_the_lock_also_after_a_signal() {
     let site = Site::new();
     let started_at = Instant::now();
     site.run("lock l --at-least 1 -- false", 1);
@@ -159,9 +159,14 @@ fn at_least_keeps_the_lock_until_its_time_or_a_signal() {
         site.run("lock l --timeout 0.5 -- true", 124);
         holder.terminate();
         assert_eq!(holder.exit_code(), Some(code));
-        site.run("owner l", 4);
+        site.run("lock l --try -- true", 124);
+        assert_contains(&site.run("owner l", 0), "held for");
+        site.run("break l --yes", 0);
         fs::remove_file(site.folder.path().join("started")).expect("a file");
     }
+
+    site.run("lock l --at-least 3600 -- /missing", 127);
+    site.run("owner l", 4);
 
     // The command has had the lock to its end, so a later loss does not change the exit code.
     let mut holder = site.spawn_lock("l --at-least 3600", "echo > started");

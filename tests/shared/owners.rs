@@ -27,7 +27,7 @@ impl From<Result<(), Error>> for End {
     fn from(result: Result<(), Error>) -> End {
         match result {
             Ok(()) => End::Confirmed,
-            Err(Error::Lost) => End::Lost,
+            Err(Error::Lost(_)) => End::Lost,
             Err(Error::Request(_)) => End::Unknown,
             Err(error) => panic!("{error}"),
         }

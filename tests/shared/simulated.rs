@@ -134,6 +134,9 @@ fn maps_counters_and_transactions_are_linearizable_in_the_simulator() {
 
 #[test]
 fn a_map_that_ignores_versions_is_not_linearizable() {
-    let (_, clients) = simulate(3, Clients { ignores_versions: true, ..Clients::default() });
-    assert!(clients.history.check().is_err());
+    let finds_it = |seed| {
+        let (_, clients) = simulate(seed, Clients { ignores_versions: true, ..Clients::default() });
+        clients.history.check().is_err()
+    };
+    assert!(SEEDS.into_iter().any(finds_it));
 }

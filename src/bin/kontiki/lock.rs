@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kontiki::monotonic_time;
-use kontiki::shared::{Error, LockGuard, SharedClient};
+use kontiki::shared::{Error, LockGuard, Loss, SharedClient};
 
 use crate::input::parse_seconds;
 use crate::output::{self, Failure, Outcome};
@@ -82,7 +82,7 @@ pub struct Options {
     #[arg(long = "try")]
     gives_up: bool,
     /// Keep the lock for at least this time, also if the command ends earlier or fails. A signal ends
-    /// the wait
+    /// the wait, but the cluster keeps the time
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     at_least: Option<Duration>,
     /// End the command and all its processes after this time, and exit with 122. The wait for the
@@ -147,21 +147,37 @@ fn hold(
         acquire(session, shared, options, timeout, &mut caller).map_err(|it| it.or_code(FAILED))?;
     let keeps_until = monotonic_time().saturating_add(options.at_least.unwrap_or_default());
     let lease = shared.lease_time().unwrap_or_default();
-    let lost = |what| Failure::Exit(LOST, Some(format!("the lock {name:?} was lost, and {what}")));
-    let Some(ended) = supervise(&guard, lease, &mut caller, options).transpose() else {
-        abandon(session, guard, SHORT_REQUEST_TIME);
-        return Err(lost("the command was ended"));
+    let lost = |what, cause: Option<Loss>| {
+        let cause = cause.unwrap_or(Loss::Outage);
+        Failure::Exit(
+            LOST,
+            Some(format!("the lock {name:?} was lost, and {what}. It was lost because {cause}")),
+        )
     };
+    let Some(ended) = supervise(&guard, lease, &mut caller, options).transpose() else {
+        let failure = lost("the command was ended", guard.loss());
+        abandon(session, guard, SHORT_REQUEST_TIME);
+        return Err(failure);
+    };
+    if let (Err(error), Some(_)) = (&ended, options.at_least) {
+        // Another host may have the command.
+        let lock = shared.without_lock_delay().within(SHORT_REQUEST_TIME).lock(name);
+        let _ = lock.break_lock(guard.token()).wait();
+        abandon(session, guard, SHORT_REQUEST_TIME);
+        return Err(process::cannot_run(command, error));
+    }
     let is_kept = ended.is_ok() && guard.is_held() && monotonic_time() < keeps_until;
     while is_kept && guard.is_held() && monotonic_time() < keeps_until && !caller.is_interrupted() {
         thread::sleep(POLL_INTERVAL);
     }
     match release(guard, &mut caller) {
         Some(Ok(())) => {}
-        Some(Err(Error::Lost)) if is_kept => output::warn(format!(
+        Some(Err(Error::Lost(_))) if is_kept => output::warn(format!(
             "the lock {name:?} was lost after the command, before the end of --at-least"
         )),
-        Some(Err(Error::Lost)) => return Err(lost("the command may have run without it")),
+        Some(Err(Error::Lost(cause))) => {
+            return Err(lost("the command may have run without it", Some(cause)));
+        }
         Some(Err(_)) | None => output::warn(UNCONFIRMED_RELEASE),
     }
     match ended.map_err(|error| process::cannot_run(command, &error))? {
@@ -208,7 +224,7 @@ fn abandon<T>(session: &Session, claim: T, limit: Duration) {
 fn acquire(
     session: &Session,
     shared: &SharedClient,
-    Options { name, gives_up, .. }: &Options,
+    Options { name, gives_up, at_least, .. }: &Options,
     timeout: Option<Duration>,
     caller: &mut Caller,
 ) -> Result<LockGuard, Failure> {
@@ -219,7 +235,7 @@ fn acquire(
     let time_left = || {
         timeout.map(|timeout| timeout.saturating_sub(monotonic_time().saturating_sub(started_at)))
     };
-    let lock = within(time_left()).lock(name);
+    let lock = within(time_left()).lock(name).at_least(at_least.unwrap_or_default());
     let mut acquiring = Box::pin(async move {
         if *gives_up { lock.try_acquire().await } else { lock.acquire().await.map(Some) }
     });

@@ -68,6 +68,10 @@ impl LockState {
         let facts = [
             ("owner", owner.map(|it| label(&it.label))),
             ("token", owner.map(|it| it.token.to_string())),
+            (
+                "held for",
+                owner.and_then(Owner::held_for).map(|it| format!("{:.1} s", it.as_secs_f64())),
+            ),
             ("member", owner.and_then(|it| it.member.clone())),
             ("value", owner.and_then(|it| it.json.clone())),
             ("delay", delay),
@@ -79,10 +83,14 @@ impl LockState {
     }
 }
 
-fn owner_to_json(Owner { token, label, member, json, .. }: &Owner) -> String {
+fn owner_to_json(owner: &Owner) -> String {
+    let Owner { token, label, member, json, .. } = owner;
+    let held_for = json!(owner.held_for().map(|it| it.as_secs_f64()));
     let (label, member) = (json!(label), json!(member));
     let value = compact_stored(json.as_deref().unwrap_or("null"));
-    format!(r#"{{"label":{label},"member":{member},"token":{token},"value":{value}}}"#)
+    format!(
+        r#"{{"held_for_seconds":{held_for},"label":{label},"member":{member},"token":{token},"value":{value}}}"#
+    )
 }
 
 fn label(label: &Option<String>) -> String {

@@ -19,9 +19,11 @@ pub enum Action {
     Join { member: Text, delay_ms: Option<u64> },
     /// Replies with the `ClaimState`, or with `None` for a claim that may not wait.
     Claim { id: ClaimId, target: Target, holder: Holder, label: Option<Text> },
-    /// Starts the leases again. Replies whether each claim exists.
+    /// Starts the leases again. Replies with the `Fate` of each claim.
     Renew { ids: Vec<ClaimId> },
-    /// Ends a claim. Replies whether it existed.
+    /// Like `Renew`. Also records that the program receives a claim that had to wait, at this Unix time.
+    Start { id: ClaimId, unix_us: u64 },
+    /// Ends a claim. Replies with its `Fate` before this.
     Release { id: ClaimId, end: End },
     /// Ends the claim of the owner with this token. Without `has_delay`, also ends a delay with this
     /// token. Replies whether it has ended either.
@@ -38,12 +40,36 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
-    /// The `value` is published while the claim owns the lock.
-    Lock { name: Text, may_wait: bool, value: Option<Text> },
+    /// The `value` is published while the claim owns the lock. After its start, only a break frees the
+    /// lock before `at_least_ms`.
+    Lock {
+        name: Text,
+        may_wait: bool,
+        value: Option<Text>,
+        #[serde(default)]
+        at_least_ms: u64,
+    },
     /// The job is set aside if it returns after this number of attempts.
     Job { queue: Text, max_attempts: Option<u32> },
-    /// Sets a key, and replaces its former holder.
-    Key { map: Text, key: Text, value: Text },
+    /// Sets a key, if the mode allows it.
+    Key {
+        map: Text,
+        key: Text,
+        value: Text,
+        #[serde(default)]
+        mode: HoldMode,
+    },
+}
+
+/// The keys that a claim can take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum HoldMode {
+    #[default]
+    Replace,
+    /// Any key that no other client holds.
+    Resume,
+    IfAbsent,
 }
 
 /// The member or the lease that keeps a claim alive.
@@ -63,6 +89,9 @@ pub enum End {
     Done,
     /// The job returns, and counts an attempt.
     NotDone,
+    /// The worker ends for a reason of its own. The job returns to its place, and counts no attempt,
+    /// unless this happens too often.
+    Interrupted,
     /// The program has not received the job. So it returns to its place, and counts no attempt.
     Unused,
 }
@@ -102,7 +131,7 @@ impl Action {
                 check_length("label", label.as_ref(), MAX_LABEL_BYTES)?;
                 target.check_limits()
             }
-            Action::Renew { .. } | Action::Release { .. } => Ok(()),
+            Action::Renew { .. } | Action::Start { .. } | Action::Release { .. } => Ok(()),
             Action::Transaction { claims, versions, effects } => {
                 let steps = claims.len() + versions.len() + effects.len();
                 if steps > MAX_STEPS {
@@ -130,7 +159,7 @@ impl Target {
                 Err("the number of attempts must be at least 1".into())
             }
             Target::Job { queue, .. } => check_lengths(queue, None, None),
-            Target::Key { map, key, value } => check_lengths(map, Some(key), Some(value)),
+            Target::Key { map, key, value, .. } => check_lengths(map, Some(key), Some(value)),
         }
     }
 }

@@ -31,6 +31,12 @@ pub enum Query {
     /// Waits until the delay of a lock is not `known_ms`, and returns it. The state must contain the
     /// grant of this token.
     Delay { lock: Text, token: u64, known_ms: Option<u64> },
+    /// Returns the `Fate` of each claim.
+    Fates { ids: Vec<ClaimId> },
+    /// Waits for `Revocations` of this client's claims after a number, or for the end of a session.
+    Revoked { client: u64, after: u64, session: Option<(Text, u64)> },
+    /// Waits until no claim holds a key. Returns `None`, like `Claim`.
+    Vacancy { map: Text, key: Text },
     /// Returns the next jobs that were set aside. The list is empty after the last one.
     SetAside { queue: Text, after: u64 },
     /// Returns the next `Listing`.
@@ -47,7 +53,9 @@ pub enum Answer {
     Version(Option<u64>),
     Sum(i64),
     Flag(bool),
-    Flags(Vec<bool>),
+    Fate(Fate),
+    Fates(Vec<Fate>),
+    Revocations(Revocations),
     Item(Option<(u64, Text)>),
     Claim(Option<ClaimState>),
     Outcome(Outcome),
@@ -70,13 +78,47 @@ pub struct ClaimState {
     pub delay_ms: u64,
 }
 
+/// The reason why another client has ended a claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Revocation {
+    Broken,
+    TakenOver,
+    Removed,
+}
+
+/// Whether a claim still exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Fate {
+    Exists(bool),
+    Revoked(Revocation),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocations {
+    /// Each has a number, in whose order they are.
+    pub claims: Vec<(u64, ClaimId, Revocation)>,
+    pub has_session_ended: bool,
+}
+
 /// The result of a transaction. An `index` is that of the first condition that has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    Committed { versions: Vec<u64>, sums: Vec<i64> },
-    Lost { index: usize },
-    Conflict { index: usize, version: Option<u64> },
+    Committed {
+        versions: Vec<u64>,
+        sums: Vec<i64>,
+    },
+    Lost {
+        index: usize,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        cause: Option<Revocation>,
+    },
+    Conflict {
+        index: usize,
+        version: Option<u64>,
+    },
 }
 
 /// A part of the changes of a map.
@@ -107,8 +149,11 @@ pub struct Job {
     /// Its place in the queue.
     pub number: u64,
     pub value: Text,
-    /// The number of times that it has returned.
+    /// The number of times that it has failed.
     pub attempts: u32,
+    /// The number of times that it has returned with `End::Interrupted`.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub interruptions: u32,
 }
 
 /// A part of the list of all structures.
@@ -116,4 +161,8 @@ pub struct Job {
 pub struct Listing {
     pub structures: Vec<Structure>,
     pub has_more: bool,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }

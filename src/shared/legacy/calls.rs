@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
-use crate::shared::format::{Action, Answer, End, Holder, Query, Refusal, Target};
+use crate::shared::format::{Action, Answer, End, Fate, HoldMode, Holder, Query, Refusal, Target};
 use crate::shared::format::{LEVEL, NAME, check_version};
 use crate::types::encoding::output::Output;
 
@@ -18,7 +18,10 @@ pub fn format_at(level: u32, action: &Action) -> Option<OldFormat> {
 
 /// Returns the query for a cluster with this feature level, unless it has the current format.
 pub fn query_at(level: u32, query: &Query) -> Option<Value> {
-    let parts = (level < LEVEL).then(|| match query {
+    (level < LEVEL).then_some(())?;
+    let parts = match query {
+        // A member answers them itself. A remote client continues without them.
+        Query::Fates { .. } | Query::Revoked { .. } | Query::Vacancy { .. } => return None,
         Query::Get { map, key } => (One, json!(["get", [map, key]])),
         Query::KeyChanges { map, key, after, base } => {
             (One, json!(["changes", [map, key, after, base]]))
@@ -33,8 +36,8 @@ pub fn query_at(level: u32, query: &Query) -> Option<Value> {
         | Query::Delay { .. }
         | Query::SetAside { .. }
         | Query::List { .. } => (Two, to_pair(json!(query))),
-    });
-    parts.map(message)
+    };
+    Some(message(parts))
 }
 
 /// Returns `None` if only the current format can express the action.
@@ -59,6 +62,8 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
             Target::Job { queue, .. } => (One, json!(["take", [id, queue, holder_of(holder)]])),
             Target::Key { .. } => return None,
         },
+        Action::Claim { target: Target::Key { mode: HoldMode::IfAbsent, .. }, .. } => return None,
+        Action::Start { id, .. } => (Two, json!(["renew", { "ids": [id] }])),
         Action::Release { id, end: End::Unused } => (Two, json!(["withdraw", { "id": id }])),
         Action::Release { id, end } => (One, json!(["release", [id, *end == End::Done]])),
         Action::Join { .. }
@@ -69,7 +74,12 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
         | Action::Retry { .. }
         | Action::Discard { .. } => {
             let mut pair = to_pair(json!(action));
-            enums_in(&mut pair[1]).for_each(|it| *it = to_pair(it.take()));
+            for nested in enums_in(&mut pair[1]) {
+                *nested = to_pair(nested.take());
+                // A lock has no minimum time, and each hold replaces the holder.
+                let fields = nested[1].as_object_mut().into_iter();
+                fields.for_each(|it| it.retain(|name, _| name != "at_least_ms" && name != "mode"));
+            }
             (Two, pair)
         }
     })
@@ -95,7 +105,7 @@ pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
         (One, "lock" | "take") => {
             let (id, name, holder): (_, _, Value) = from_value(arguments)?;
             let target = match &*kind {
-                "lock" => Target::Lock { name, may_wait: true, value: None },
+                "lock" => Target::Lock { name, may_wait: true, value: None, at_least_ms: 0 },
                 _ => Target::Job { queue: name, max_attempts: None },
             };
             let holder = match holder.as_u64() {
@@ -151,8 +161,11 @@ pub fn read_query(json: &Value) -> Result<(Query, OldFormat), BoxError> {
 }
 
 pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
+    let exists = |fate: &Fate| *fate == Fate::Exists(true);
     match (format, answer) {
-        (One, Answer::Flags(flags)) => json!(flags.first()),
+        (_, Answer::Fate(fate)) => json!(exists(&fate)),
+        (One, Answer::Fates(fates)) => json!(fates.first().map(exists)),
+        (Two, Answer::Fates(fates)) => fates.iter().map(exists).collect(),
         (One, Answer::Claim(state)) => json!(state.map(|it| (it.ticket, it.token, it.job))),
         (One, Answer::Page(page)) => {
             let items =

@@ -99,6 +99,29 @@ impl Past {
     }
 }
 
+/// The format in which a client writes its calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    Unknown,
+    Old,
+    Current,
+}
+
+impl Level {
+    pub(super) fn of(level: u32) -> Level {
+        match level {
+            0 => Level::Unknown,
+            1..LEVEL => Level::Old,
+            _ => Level::Current,
+        }
+    }
+}
+
+/// Returns whether the client of a claim reports its start, and watches for its revocation.
+pub(super) fn has_details(format: Option<OldFormat>) -> bool {
+    format.is_none()
+}
+
 /// The feature level that a member has reported last.
 #[derive(Default)]
 pub(super) struct MemberLevel(AtomicU32);

@@ -15,7 +15,7 @@ use crate::BoxError;
 use crate::shared::StructureKind;
 use crate::shared::format::{ClaimId, Job, Text, check_version};
 use crate::shared::state::saved::{Claim, Saved, SavedClaim, SavedDelays, SavedJob};
-use crate::shared::state::saved::{Origin, SavedMap, SavedMaps, Timer};
+use crate::shared::state::saved::{SavedMap, SavedMaps, Timer};
 
 use super::{OldFormat, Past};
 
@@ -52,8 +52,8 @@ pub fn read_snapshot(snapshot: &[u8]) -> Result<(Saved, Past), BoxError> {
     }
     let (IgnoredAny, state) = serde_json::from_slice(snapshot)?;
     let Format2 { revision, has_ticks, sessions, counters, maps, jobs, claims, delays } = state;
-    let origin = Origin::default();
-    let saved = Saved { revision, sessions, counters, maps, jobs, claims, delays, origin };
+    let (origin, revoked) = Default::default();
+    let saved = Saved { revision, sessions, counters, maps, jobs, claims, delays, origin, revoked };
     Ok((saved, Past { format: Some(OldFormat::Two), has_ticks }))
 }
 
@@ -82,7 +82,7 @@ fn to_format_1(saved: Saved, has_ticks: bool) -> Format1<impl Serialize, (u64, O
         let items = items.into_iter().map(|it| (it.key, it.version, it.value, timer(it.timer)));
         (name, horizon, Vec::from_iter(items))
     };
-    let claims = claims.into_iter().map(|SavedClaim { id, claim: it, lease }| {
+    let claims = claims.into_iter().map(|SavedClaim { id, claim: it, lease, .. }| {
         let (is_lock, job) =
             (it.kind == StructureKind::Lock, it.job.map(|it| (it.number, it.value)));
         (id, is_lock, it.name, it.member, timer(lease), it.ticket, it.token, job)
@@ -94,13 +94,13 @@ fn to_format_1(saved: Saved, has_ticks: bool) -> Format1<impl Serialize, (u64, O
 
 fn from_format_1(saved: Format1<SavedMap, Timer>) -> (Saved, bool) {
     let (revision, has_ticks, sessions, counters, horizon, maps, (claims, jobs)) = saved;
-    let new_job = |(number, value)| Job { number, value, attempts: 0 };
+    let new_job = |(number, value)| Job { number, value, attempts: 0, interruptions: 0 };
     let claims =
         claims.into_iter().map(|(id, is_lock, name, member, lease, ticket, token, job)| {
             let kind = if is_lock { StructureKind::Lock } else { StructureKind::Queue };
             let claim =
                 Claim { member, ticket, token, job: job.map(new_job), ..Claim::new(kind, name) };
-            SavedClaim { id, claim, lease }
+            SavedClaim { id, claim, lease, minimum: None }
         });
     let jobs = jobs.into_iter().map(|(queue, number, value)| SavedJob {
         queue,
@@ -110,6 +110,6 @@ fn from_format_1(saved: Format1<SavedMap, Timer>) -> (Saved, bool) {
     });
     let (maps, delays) = (SavedMaps { horizon, restored_at: 0, maps }, SavedDelays::default());
     let (jobs, claims) = (jobs.collect(), claims.collect());
-    let origin = Origin::default();
-    (Saved { revision, sessions, counters, maps, jobs, claims, delays, origin }, has_ticks)
+    let (origin, revoked) = Default::default();
+    (Saved { revision, sessions, counters, maps, jobs, claims, delays, origin, revoked }, has_ticks)
 }

@@ -2,7 +2,7 @@
 //!
 //! A *claim* waits for a lock or for a job in the order of its *ticket*, or holds a key. It receives
 //! a fencing token when it is granted. It ends with its release, its lease, or the session of its
-//! member.
+//! member. A lock with a minimum time stays taken after this end, until that time has passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -34,6 +34,18 @@ pub struct Claim {
     pub key: Option<Text>,
     pub job: Option<Job>,
     pub max_attempts: Option<u32>,
+    /// `None` if its command had an old format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<Details>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// The wall clock of the client when its program received the claim, in microseconds.
+    pub started_us: Option<u64>,
+    pub at_least_ms: u64,
+    /// Whether only its minimum time keeps it.
+    pub has_ended: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +53,8 @@ pub struct SavedClaim {
     pub id: ClaimId,
     pub claim: Claim,
     pub lease: Option<Timer>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub minimum: Option<Timer>,
 }
 
 #[derive(Clone, Default)]
@@ -51,6 +65,7 @@ pub(super) struct Claims {
     /// The holders of keys, by map and key.
     by_key: BTreeMap<(Text, Text), ClaimId>,
     leases: Timers<ClaimId>,
+    minimums: Timers<ClaimId>,
 }
 
 #[derive(Clone, Default)]
@@ -68,8 +83,20 @@ pub(super) fn topic(id: ClaimId) -> Topic {
 impl Claim {
     /// Returns a claim without a holder, a label and a ticket.
     pub fn new(kind: StructureKind, name: Text) -> Claim {
-        let (member, label, token, value, key, job, max_attempts) = Default::default();
-        Claim { kind, name, member, label, ticket: 0, token, value, key, job, max_attempts }
+        let (member, label, token, value, key, job, max_attempts, details) = Default::default();
+        Claim {
+            kind,
+            name,
+            member,
+            label,
+            ticket: 0,
+            token,
+            value,
+            key,
+            job,
+            max_attempts,
+            details,
+        }
     }
 
     pub fn resource(&self) -> Resource {
@@ -78,6 +105,15 @@ impl Claim {
 
     pub fn owns_lock(&self) -> bool {
         self.kind == StructureKind::Lock && self.token.is_some()
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.details.is_some_and(|details| details.has_ended)
+    }
+
+    /// Returns whether the program may have received it.
+    pub fn may_have_started(&self) -> bool {
+        self.details.is_none_or(|details| details.started_us.is_some())
     }
 
     /// Returns the cost of its published value.
@@ -130,7 +166,7 @@ impl Claims {
 
     /// Adds a claim whose id, ticket, token and key are new.
     pub fn insert(&mut self, saved: SavedClaim, journal: &mut Journal) {
-        let SavedClaim { id, claim, lease } = saved;
+        let SavedClaim { id, claim, lease, minimum } = saved;
         let claimants = self.by_resource.entry(claim.resource()).or_default();
         match claim.token {
             Some(token) => claimants.granted.insert(token, id),
@@ -138,6 +174,7 @@ impl Claims {
         };
         self.by_key.extend(claim.key.clone().map(|key| ((claim.name.clone(), key), id)));
         self.leases.set(&id, lease);
+        self.minimums.set(&id, minimum);
         journal.bytes += claim.cost();
         self.by_id.insert(id, claim);
     }
@@ -152,10 +189,31 @@ impl Claims {
         journal.changes.push(topic(id));
     }
 
-    /// Starts a lease again. Returns whether the claim exists.
-    pub fn renew(&mut self, id: ClaimId) -> bool {
+    /// Starts a lease again.
+    pub fn renew(&mut self, id: ClaimId) {
         self.leases.set(&id, self.lease_ms(id).map(Timer::new));
-        self.by_id.contains_key(&id)
+    }
+
+    /// Records that the program receives a claim, if this is granted.
+    pub fn start(&mut self, id: ClaimId, unix_us: u64) {
+        let granted = self.by_id.get_mut(&id).filter(|claim| claim.token.is_some());
+        if let Some(details @ Details { started_us: None, .. }) =
+            granted.and_then(|it| it.details.as_mut())
+        {
+            details.started_us = Some(unix_us);
+            self.minimums
+                .set(&id, (details.at_least_ms > 0).then(|| Timer::new(details.at_least_ms)));
+        }
+    }
+
+    /// Separates a claim from its holder, if its minimum time still runs. Returns whether it does.
+    pub fn keep_for_minimum(&mut self, id: ClaimId) -> bool {
+        let Some(claim) = self.minimums.get(&id).and_then(|_| self.by_id.get_mut(&id)) else {
+            return false;
+        };
+        (claim.member, claim.details.get_or_insert_default().has_ended) = (None, true);
+        self.leases.set(&id, None);
+        true
     }
 
     /// Removes a claim. The caller takes care of its job or its key, and of the next waiter.
@@ -174,18 +232,22 @@ impl Claims {
             self.by_key.remove(&(resource.1, key.clone()));
         }
         self.leases.set(&id, None);
+        self.minimums.set(&id, None);
         journal.bytes -= claim.cost();
         journal.changes.push(topic(id));
         Some(claim)
     }
 
     pub fn next_tick_ms(&self) -> Option<u64> {
-        self.leases.next_tick_ms()
+        self.leases.next_tick_ms().into_iter().chain(self.minimums.next_tick_ms()).min()
     }
 
-    /// Returns the claims whose leases have ended. The caller removes them.
-    pub fn tick(&mut self, now_ms: u64) -> Vec<ClaimId> {
-        self.leases.tick(now_ms)
+    /// Returns the claims whose time has ended. The caller removes them.
+    pub fn tick(&mut self, now_ms: u64, is_limited: bool) -> Vec<ClaimId> {
+        let mut ended = self.minimums.tick(now_ms, is_limited);
+        ended.retain(|id| self.get(*id).is_some_and(Claim::has_ended));
+        ended.extend(self.leases.tick(now_ms, is_limited));
+        ended
     }
 
     pub fn save(&self) -> Vec<SavedClaim> {
@@ -193,6 +255,7 @@ impl Claims {
             id,
             claim: claim.clone(),
             lease: self.leases.get(&id),
+            minimum: self.minimums.get(&id),
         };
         self.iter().map(save).collect()
     }

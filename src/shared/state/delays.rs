@@ -163,7 +163,7 @@ impl Delays {
     /// its claim is committed, and the first tick can have an earlier time. The leader appends the
     /// second one only after it has applied the first.
     pub fn tick(&mut self, now_ms: u64, journal: &mut Journal) {
-        self.timers.tick(now_ms).iter().for_each(|lock| self.remove(lock, journal));
+        self.timers.tick(now_ms, false).iter().for_each(|lock| self.remove(lock, journal));
         for (lock, delay) in &self.by_lock {
             if self.timers.get(lock).is_none() {
                 self.timers.set(lock, Some(Timer::new(delay.length_ms)));

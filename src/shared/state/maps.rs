@@ -171,8 +171,8 @@ impl Maps {
     }
 
     /// Returns the maps and the keys that have expired. The caller removes them.
-    pub fn tick(&mut self, now_ms: u64) -> Vec<(Text, Text)> {
-        self.timers.tick(now_ms)
+    pub fn tick(&mut self, now_ms: u64, is_limited: bool) -> Vec<(Text, Text)> {
+        self.timers.tick(now_ms, is_limited)
     }
 
     /// Lets all watchers start again, because they may know writes that the backup lacks.

@@ -1,6 +1,6 @@
 //! The state machine of the shared structures.
 //!
-//! `maps`, `counters`, `queues`, `claims` and `delays` each own a table, `timers` their periods, and
+//! `maps`, `counters`, `queues`, `claims`, `revoked` and `delays` each own a table, `timers` their periods, and
 //! `journal` what they have in common. `origin` separates the state from earlier clusters. This file applies the commands, and makes the changes that
 //! involve several tables. `transaction` applies a transaction, `reads` answers the queries, and
 //! `pins` keeps the pages of long reads. `snapshot` saves the state, in the types of `saved`.
@@ -14,6 +14,7 @@ mod origin;
 mod pins;
 mod queues;
 mod reads;
+mod revoked;
 pub(super) mod saved;
 mod snapshot;
 mod timers;
@@ -31,7 +32,7 @@ use crate::api::state_machine::sealed::Internal;
 use crate::types::encoding::output::Output;
 use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Topic, Watch};
 
-use self::claims::{Claim, Claims, Resource, SavedClaim};
+use self::claims::{Claim, Claims, Details, Resource, SavedClaim};
 use self::counters::Counters;
 use self::delays::Delays;
 use self::journal::{EMPTY_REVISION, Journal, refuse};
@@ -39,9 +40,10 @@ use self::maps::Maps;
 use self::origin::Origin;
 use self::pins::Pins;
 use self::queues::Queues;
+use self::revoked::{Block, Revoked};
 use self::timers::Timer;
 use super::format::{self, Action, Answer, ClaimId, Command, End, Holder, Query, Target, Text};
-use super::format::{MAX_CLAIMS, Refusal, Reply, refusal};
+use super::format::{Fate, HoldMode, MAX_CLAIMS, Refusal, Reply, Revocation, refusal};
 use super::legacy::{self, Past};
 use super::listing::StructureKind;
 
@@ -62,6 +64,7 @@ pub struct Shared {
     maps: Maps,
     queues: Queues,
     claims: Claims,
+    revoked: Revoked,
     delays: Delays,
     origin: Origin,
     pins: Pins,
@@ -74,8 +77,9 @@ impl Shared {
         Combined::new(own)
     }
 
-    pub(super) fn has_claim(&self, id: ClaimId) -> bool {
-        self.claims.get(id).is_some()
+    fn fate(&self, id: ClaimId) -> Fate {
+        let exists = self.claims.get(id).is_some_and(|claim| !claim.has_ended());
+        self.revoked.cause(id).map_or(Fate::Exists(exists), Fate::Revoked)
     }
 
     /// Separates the state from all earlier clusters, before the first command of a new one.
@@ -135,16 +139,24 @@ impl Shared {
             }
             Action::Join { member, delay_ms } => Answer::Number(self.join(member, delay_ms)?),
             Action::Claim { id, target, holder, label } => {
-                if !self.has_claim(id) {
+                if self.claims.get(id).is_none() {
                     self.check_claim(&holder)?;
-                    self.claim(id, target, holder, label)?;
+                    let details = legacy::has_details(command.old_format).then(Details::default);
+                    self.claim(id, target, holder, (label, details))?;
+                    self.claims.start(id, id.0);
                 }
                 Answer::Claim(self.claim_state(id))
             }
             Action::Renew { ids } => {
-                Answer::Flags(ids.into_iter().map(|id| self.claims.renew(id)).collect())
+                ids.iter().for_each(|id| self.claims.renew(*id));
+                Answer::Fates(ids.into_iter().map(|id| self.fate(id)).collect())
             }
-            Action::Release { id, end } => Answer::Flag(self.release(id, end)),
+            Action::Start { id, unix_us } => {
+                self.claims.start(id, unix_us);
+                self.claims.renew(id);
+                Answer::Fates(vec![self.fate(id)])
+            }
+            Action::Release { id, end } => Answer::Fate(self.release(id, end)),
             Action::Break { lock, token, has_delay } => {
                 Answer::Flag(self.break_lock(lock, token, has_delay))
             }
@@ -166,17 +178,38 @@ impl Shared {
     /// and a held key does not expire.
     fn write(&mut self, key: (Text, Text), value: Option<Text>, ttl_ms: Option<u64>) -> u64 {
         if value.is_none() {
-            self.remove_holder(&key);
+            self.remove_holder(&key, Revocation::Removed);
         }
         let ttl_ms = ttl_ms.filter(|_| self.claims.holder_of_key(&key).is_none());
         self.pins.on_write();
         self.maps.write(key, value, ttl_ms, &mut self.journal)
     }
 
-    fn remove_holder(&mut self, key: &(Text, Text)) {
+    fn remove_holder(&mut self, key: &(Text, Text), cause: Revocation) {
         if let Some(id) = self.claims.holder_of_key(key) {
+            self.revoke(id, cause, false);
             self.claims.remove(id, &mut self.journal);
         }
+    }
+
+    /// Informs the owner of a claim that is about to end. With `may_block`, the lock of a member stays
+    /// blocked until its release. Returns whether it does.
+    fn revoke(&mut self, id: ClaimId, cause: Revocation, may_block: bool) -> bool {
+        let Some(claim) = self.claims.get(id).filter(|it| it.details.is_some() && !it.has_ended())
+        else {
+            return false;
+        };
+        let block = claim.member.as_ref().filter(|_| may_block).map(|member| Block {
+            lock: claim.name.clone(),
+            token: claim.token.unwrap_or_default(),
+            delay_ms: self.delays.of_member(member).unwrap_or_default(),
+        });
+        let (number, member, blocks) =
+            (self.journal.next_number(), claim.member.clone(), block.is_some());
+        let lease = self.claims.lease_ms(id).map(Timer::new);
+        self.revoked.insert(id, revoked::Entry { number, cause, member }, lease, block);
+        self.journal.changes.push(revoked::topic(id.1));
+        blocks
     }
 
     /// Adds a job, and returns its number.
@@ -198,7 +231,7 @@ impl Shared {
     }
 
     fn check_claim(&self, holder: &Holder) -> Result<(), Refusal> {
-        if self.claims.len() >= MAX_CLAIMS {
+        if self.claims.len() + self.revoked.len() >= MAX_CLAIMS {
             let text = format!("there are already {MAX_CLAIMS} owners, waiters and held keys");
             return Err(refuse(refusal::LIMIT, text));
         }
@@ -216,10 +249,11 @@ impl Shared {
         id: ClaimId,
         target: Target,
         holder: Holder,
-        label: Option<Text>,
+        (label, mut details): (Option<Text>, Option<Details>),
     ) -> Result<(), Refusal> {
         let claim = match target {
-            Target::Lock { name, may_wait, value } => {
+            Target::Lock { name, may_wait, value, at_least_ms } => {
+                details.iter_mut().for_each(|it| it.at_least_ms = at_least_ms);
                 if !may_wait && self.claims.owner(name.clone()).is_some() {
                     return Ok(());
                 }
@@ -233,12 +267,22 @@ impl Shared {
             Target::Job { queue, max_attempts } => {
                 Claim { max_attempts, ..Claim::new(StructureKind::Queue, queue) }
             }
-            Target::Key { map, key, value } => {
+            Target::Key { map, key, value, mode } => {
                 let old = self.maps.get(&map, &key).map(|(_, old)| old);
+                let map_and_key = (map.clone(), key.clone());
+                let is_taken = match mode {
+                    HoldMode::Replace => false,
+                    HoldMode::Resume => {
+                        self.claims.holder_of_key(&map_and_key).is_some_and(|it| it.1 != id.1)
+                    }
+                    HoldMode::IfAbsent => old.is_some(),
+                };
+                if is_taken {
+                    return Ok(());
+                }
                 let cost = |value| maps::cost_of(&map, &key, value);
                 self.journal.check_room(cost(Some(&value)), cost(old))?;
-                let map_and_key = (map.clone(), key.clone());
-                self.remove_holder(&map_and_key);
+                self.remove_holder(&map_and_key, Revocation::TakenOver);
                 let token = Some(self.write(map_and_key, Some(value), None));
                 Claim { token, key: Some(key), ..Claim::new(StructureKind::Map, map) }
             }
@@ -247,9 +291,9 @@ impl Shared {
             Holder::Member { name, .. } => (Some(name), None),
             Holder::Lease { ttl_ms } => (None, Some(Timer::new(ttl_ms))),
         };
-        let claim = Claim { member, label, ticket: self.journal.next_number(), ..claim };
+        let claim = Claim { member, label, details, ticket: self.journal.next_number(), ..claim };
         let resource = claim.resource();
-        self.claims.insert(SavedClaim { id, claim, lease }, &mut self.journal);
+        self.claims.insert(SavedClaim { id, claim, lease, minimum: None }, &mut self.journal);
         self.grant(&resource);
         Ok(())
     }
@@ -270,26 +314,33 @@ impl Shared {
         }
     }
 
-    /// Ends a claim at the request of its owner. Returns whether it existed.
-    fn release(&mut self, id: ClaimId, end: End) -> bool {
-        let existed = self.has_claim(id);
+    /// Ends a claim at the request of its owner. Returns its fate before this.
+    fn release(&mut self, id: ClaimId, end: End) -> Fate {
+        let fate = self.fate(id);
+        self.revoked.remove(id, &mut self.journal);
         self.delays.on_release(id, &mut self.journal);
         self.end_claims([id], end);
-        existed
+        fate
     }
 
     /// Ends all of these claims first, so that none of them receives what another one had.
     fn end_claims(&mut self, ids: impl IntoIterator<Item = ClaimId>, end: End) {
         let mut resources = BTreeSet::new();
         for id in ids {
+            if end != End::Unused && self.claims.keep_for_minimum(id) {
+                continue;
+            }
             let Some(claim) = self.claims.remove(id, &mut self.journal) else { continue };
             resources.insert(claim.resource());
-            let counts_attempts = legacy::counts_attempts(&claim.label);
+            let counts_attempts = legacy::counts_attempts(&claim.label) && claim.may_have_started();
             let Claim { name, key, job, max_attempts, .. } = claim;
             match (job, end) {
                 (Some(job), End::Done) => self.journal.bytes -= queues::cost_of(&name, &job.value),
                 (Some(job), End::NotDone) if counts_attempts => {
                     self.queues.on_attempt_failed(&name, job, max_attempts);
+                }
+                (Some(job), End::Interrupted) => {
+                    self.queues.on_interrupted(&name, job, max_attempts)
                 }
                 (Some(job), _) => self.queues.insert(&name, job, None),
                 (None, _) => {}
@@ -306,14 +357,16 @@ impl Shared {
     fn break_lock(&mut self, lock: Text, token: u64, has_delay: bool) -> bool {
         let owner = self.claims.owner(lock.clone()).filter(|(_, it)| it.token == Some(token));
         let Some((id, _)) = owner else {
-            let Shared { delays, origin, journal, .. } = self;
+            let Shared { revoked, delays, origin, journal, .. } = self;
             return !has_delay
-                && (delays.cancel(&lock, token, journal) || origin.cancel(token, journal));
+                && (revoked.cancel(&lock, token, journal)
+                    || delays.cancel(&lock, token, journal)
+                    || origin.cancel(token, journal));
         };
-        if has_delay {
+        if !self.revoke(id, Revocation::Broken, has_delay) && has_delay {
             self.delay_next_owner(id);
         }
-        self.end_claims([id], End::NotDone);
+        self.end_claims([id], End::Unused);
         true
     }
 
@@ -378,7 +431,10 @@ impl Replicated for Shared {
         if self.sessions.remove(member).is_some() {
             let own = || self.claims.iter().filter(|(_, it)| it.member.as_deref() == Some(member));
             let locks = own().filter(|(_, it)| it.owns_lock()).map(|(_, it)| it.name.clone());
-            let (locks, ids) = (locks.collect(), Vec::from_iter(own().map(|(id, _)| id)));
+            let (mut locks, ids) = (Vec::from_iter(locks), Vec::from_iter(own().map(|(id, _)| id)));
+            locks.extend(self.revoked.end_session(member, &mut self.journal));
+            let clients = BTreeSet::from_iter(ids.iter().map(|(_, client)| *client));
+            self.journal.changes.extend(clients.into_iter().map(revoked::topic));
             self.delays.end_session(member, locks, liveness.follows_stop(), &mut self.journal);
             self.end_claims(ids, End::NotDone);
         }
@@ -392,7 +448,7 @@ impl Replicated for Shared {
         let Shared { maps, queues, claims, delays, .. } = self;
         [maps.next_tick_ms(), queues.next_tick_ms(), claims.next_tick_ms(), delays.next_tick_ms()]
             .into_iter()
-            .chain([self.origin.next_tick_ms()])
+            .chain([self.revoked.next_tick_ms(), self.origin.next_tick_ms()])
             .flatten()
             .min()
             .map(Duration::from_millis)
@@ -400,16 +456,17 @@ impl Replicated for Shared {
 
     fn on_tick(&mut self, time: Duration, _: u64) {
         self.past.on_tick();
-        let now_ms = time.as_millis() as u64;
-        for key in self.maps.tick(now_ms) {
+        let (now_ms, is_limited) = (time.as_millis() as u64, self.past.is_over());
+        for key in self.maps.tick(now_ms, is_limited) {
             self.write(key, None, None);
         }
-        let ended = self.claims.tick(now_ms);
+        let ended = self.claims.tick(now_ms, is_limited);
         self.end_claims(ended, End::NotDone);
-        for queue in self.queues.tick(now_ms, &mut self.journal) {
+        for queue in self.queues.tick(now_ms, is_limited, &mut self.journal) {
             self.grant(&(StructureKind::Queue, queue));
         }
         self.delays.tick(now_ms, &mut self.journal);
+        self.revoked.tick(now_ms, &mut self.journal);
         self.origin.tick(now_ms, &mut self.journal);
         self.publish_next_tick();
     }

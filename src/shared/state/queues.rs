@@ -22,6 +22,8 @@ use super::timers::{Timer, Timers};
 const FIRST_DELAY_MS: u64 = 250;
 /// The longest delay after an attempt. Part of the format.
 const MAX_DELAY_MS: u64 = 60_000;
+/// Further interruptions count as attempts, because the job may be their cause. Part of the format.
+const MAX_INTERRUPTIONS: u32 = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedJob {
@@ -67,7 +69,7 @@ impl Queues {
     /// Adds a job, and returns its number.
     pub fn push(&mut self, name: &Text, value: Text, delay_ms: u64, journal: &mut Journal) -> u64 {
         journal.bytes += cost_of(name, &value);
-        let job = Job { number: journal.next_number(), value, attempts: 0 };
+        let job = Job { number: journal.next_number(), value, attempts: 0, interruptions: 0 };
         let number = job.number;
         self.insert(name, job, (delay_ms > 0).then(|| Timer::new(delay_ms)));
         number
@@ -92,6 +94,16 @@ impl Queues {
 
     pub fn pop(&mut self, name: &str) -> Option<Job> {
         self.remove(name, |queue| queue.ready.pop_first().map(|(_, job)| job))
+    }
+
+    /// Takes back the job of a worker that ends.
+    pub fn on_interrupted(&mut self, name: &Text, job: Job, max_attempts: Option<u32>) {
+        match job.interruptions.saturating_add(1) {
+            interruptions @ ..=MAX_INTERRUPTIONS => {
+                self.insert(name, Job { interruptions, ..job }, None)
+            }
+            _ => self.on_attempt_failed(name, job, max_attempts),
+        }
     }
 
     /// Takes back a job that its worker has not done.
@@ -136,8 +148,8 @@ impl Queues {
 
     /// Appends the jobs whose delays have ended, and returns their queues. At their old places, many
     /// bad jobs would keep the workers from all others.
-    pub fn tick(&mut self, now_ms: u64, journal: &mut Journal) -> Vec<Text> {
-        let ended = self.timers.tick(now_ms);
+    pub fn tick(&mut self, now_ms: u64, is_limited: bool, journal: &mut Journal) -> Vec<Text> {
+        let ended = self.timers.tick(now_ms, is_limited);
         let append = |(number, name): (u64, Text)| {
             let job = self.remove(&name, |queue| queue.delayed.remove(&number));
             let job = Job { number: journal.next_number(), ..job.expect("the job of a timer") };

@@ -11,6 +11,7 @@ pub use super::delays::SavedDelays;
 pub use super::maps::{SavedMap, SavedMaps};
 pub use super::origin::Origin;
 pub use super::queues::SavedJob;
+pub use super::revoked::SavedRevoked;
 pub use super::timers::Timer;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,4 +24,5 @@ pub struct Saved {
     pub claims: Vec<SavedClaim>,
     pub delays: SavedDelays,
     pub origin: Origin,
+    pub revoked: SavedRevoked,
 }

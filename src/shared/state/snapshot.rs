@@ -15,6 +15,7 @@ use super::journal::Journal;
 use super::maps::Maps;
 use super::pins::Pins;
 use super::queues::Queues;
+use super::revoked::Revoked;
 use super::saved::Saved;
 
 /// The start of a snapshot. Every release reads the version in it.
@@ -34,12 +35,14 @@ impl Shared {
             claims: self.claims.save(),
             delays: self.delays.save(),
             origin: self.origin.clone(),
+            revoked: self.revoked.save(),
         }
     }
 
     /// Returns `None` if a number is used twice, or exceeds the revision.
     fn load(saved: Saved, past: Past) -> Option<Shared> {
-        let Saved { revision, sessions, counters, maps, jobs, claims, delays, origin } = saved;
+        let Saved { revision, sessions, counters, maps, jobs, claims, delays, origin, revoked } =
+            saved;
         let taken = claims.iter().filter_map(|it| it.claim.job.as_ref());
         let (mut all_jobs, mut numbers) =
             (jobs.iter().map(|it| &it.job).chain(taken), BTreeSet::new());
@@ -55,6 +58,7 @@ impl Shared {
             claims: Claims::load(claims, &mut journal)?,
             delays: Delays::load(delays),
             origin,
+            revoked: Revoked::load(revoked),
             pins: Pins::default(),
             journal,
         })

@@ -24,7 +24,7 @@ fn write(state: &mut Shared, key: &str, value: Option<String>, ttl_ms: Option<u6
 
 fn claim(state: &mut Shared, number: u64, is_lock: bool, holder: Holder) -> Reply {
     let target = match is_lock {
-        true => Target::Lock { name: "a".into(), may_wait: true, value: None },
+        true => Target::Lock { name: "a".into(), may_wait: true, value: None, at_least_ms: 0 },
         false => Target::Job { queue: "a".into(), max_attempts: None },
     };
     run(state, Action::Claim { id: (0, number), target, holder, label: Some("".into()) })
@@ -243,6 +243,35 @@ fn a_restore_raises_the_revision_with_any_clock() {
 }
 
 #[test]
+fn a_tick_ends_only_a_part_of_many_keys_but_keeps_up_with_new_ones() {
+    let mut state = Shared::default();
+    let mut put_and_tick = |keys: std::ops::Range<u32>, now_ms| {
+        keys.for_each(|key| _ = write(&mut state, &key.to_string(), Some("1".into()), Some(1)));
+        tick(&mut state, now_ms);
+        state.maps.count("m", "")
+    };
+    assert_eq!([put_and_tick(0..10_000, 0), put_and_tick(0..0, 50)], [10_000, 5_904]);
+    assert_eq!([put_and_tick(10_000..15_000, 100), put_and_tick(0..0, 150)], [5_000, 904]);
+}
+
+#[test]
+fn a_worker_that_dies_while_it_waits_uses_no_attempt() {
+    let mut state = Shared::default();
+    (0..10).for_each(|number| _ = claim(&mut state, number, false, LEASE));
+    run(&mut state, Action::Push { queue: "a".into(), job: "1".into() }).unwrap();
+    for (number, attempts) in [(10, 0), (11, 1)] {
+        [0, 100].into_iter().for_each(|ms| tick(&mut state, 1_000 * number + ms));
+        assert_eq!(claim(&mut state, number, false, LEASE).unwrap()["attempts"], attempts);
+    }
+    // This one has waited, and dies after it has received the job.
+    claim(&mut state, 12, false, LEASE).unwrap();
+    run(&mut state, Action::Release { id: (0, 11), end: End::Unused }).unwrap();
+    run(&mut state, Action::Start { id: (0, 12), unix_us: 1 }).unwrap();
+    [20_000, 20_100, 21_000, 22_000].into_iter().for_each(|ms| tick(&mut state, ms));
+    assert_eq!(claim(&mut state, 13, false, LEASE).unwrap()["attempts"], 2);
+}
+
+#[test]
 fn a_job_waits_longer_after_each_attempt() {
     let (mut state, mut now_ms) = (Shared::default(), 0);
     run(&mut state, Action::Push { queue: "a".into(), job: "1".into() }).unwrap();
@@ -429,7 +458,7 @@ fn step(
         4 => Action::Push { queue: name, job: value },
         5 if level == LEVEL => Action::Renew { ids: vec![id] },
         5 | 6 => Action::Release { id, end: if b > 2 { End::Done } else { End::NotDone } },
-        7 => claim(Target::Lock { name, may_wait: true, value: None }),
+        7 => claim(Target::Lock { name, may_wait: true, value: None, at_least_ms: 0 }),
         8 => claim(Target::Job { queue: name, max_attempts: None }),
         2 | 9 | 10 => {
             let (value, ttl_ms) = ((b > 0).then_some(value), (b == 3).then_some(9));
@@ -440,9 +469,9 @@ fn step(
             let token = state.delays.get(&name)?.token;
             Action::Break { lock: name, token, has_delay: false }
         }
-        13 => claim(Target::Lock { name, may_wait: b > 0, value: Some(value) }),
+        13 => claim(Target::Lock { name, may_wait: b > 0, value: Some(value), at_least_ms: 0 }),
         14 => claim(Target::Job { queue: name, max_attempts: (a < 3).then_some(1) }),
-        15 => claim(Target::Key { map: name, key: key.clone(), value }),
+        15 => claim(Target::Key { map: name, key: key.clone(), value, mode: HoldMode::Replace }),
         16 => {
             let token = state.claims.owner(name.clone())?.1.token?;
             Action::Break { lock: name, token, has_delay: b > 0 }

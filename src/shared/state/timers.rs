@@ -6,6 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+/// Number of periods that one tick ends, in addition to one for each that it begins. So many equal
+/// periods block no node, and no rate of commands leaves the ticks behind. Part of the format.
+const MAX_ENDED: usize = 4096;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timer {
     pub length_ms: u64,
@@ -62,11 +66,14 @@ impl<K: Ord + Clone> Timers<K> {
         self.by_end.first().map(|(end_ms, _)| end_ms.unwrap_or(0))
     }
 
-    /// Begins the new periods. Removes and returns those that have ended.
-    pub fn tick(&mut self, now_ms: u64) -> Vec<K> {
-        let mut ended = Vec::new();
+    /// Begins the new periods. Removes and returns those that have ended. With `is_limited`, the rest of
+    /// a large number waits for the next ticks.
+    pub fn tick(&mut self, now_ms: u64, is_limited: bool) -> Vec<K> {
+        let (mut ended, mut limit) = (Vec::new(), MAX_ENDED);
         while let Some((end, key)) = self.by_end.first().filter(|it| it.0 <= Some(now_ms)).cloned()
+            && (ended.len() < limit || !is_limited)
         {
+            limit += usize::from(end.is_none());
             let begin =
                 |it: Timer| Timer { end_ms: Some(Timer::end_of(now_ms, it.length_ms)), ..it };
             self.set(&key, self.get(&key).filter(|_| end.is_none()).map(begin));

@@ -14,9 +14,11 @@ impl Shared {
         effects: Vec<Effect>,
     ) -> Result<Outcome, Refusal> {
         // A caller repeats a conflict, so it must learn of a lost claim first.
-        let is_lost = |it: &HeldClaim| self.claims.get(it.id).is_none_or(|it| it.token.is_none());
+        let is_lost = |it: &HeldClaim| {
+            self.claims.get(it.id).is_none_or(|it| it.token.is_none() || it.has_ended())
+        };
         if let Some(index) = claims.iter().position(is_lost) {
-            return Ok(Outcome::Lost { index });
+            return Ok(Outcome::Lost { index, cause: self.revoked.cause(claims[index].id) });
         }
         for (index, expected) in versions.iter().enumerate() {
             let version = self.maps.get(&expected.map, &expected.key).map(|(version, _)| version);

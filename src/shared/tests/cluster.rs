@@ -9,20 +9,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::shared::Shared;
-use crate::shared::format::{Action, ClaimId, Query};
+use crate::shared::claimant::Request;
+use crate::shared::format::Action;
 use crate::{Liveness, Replicated, Watch};
 
 use super::machine::Machine;
 use super::{STEP_MS, World};
-
-#[derive(Clone)]
-pub enum Request {
-    Command(Action),
-    Ask(Query),
-    /// Reads a node that can be behind, and returns `[]` instead of waiting.
-    Watch(Query),
-    Confirm(ClaimId),
-}
 
 /// Receives the time at which a reply arrives, and the reply.
 pub type Mailbox = Rc<Cell<Option<(u64, Value)>>>;
@@ -55,9 +47,13 @@ impl Cluster {
         (liveness.up && *agreed_id == boot_id).then_some(liveness.index)
     }
 
+    pub fn has_outage(&self, world: &World) -> bool {
+        world.now.get() < self.outage_until
+    }
+
     /// Appends a liveness entry, unless there is an outage.
     pub fn mark(&mut self, world: &World, member: &str, boot_id: u64, up: bool, has_stopped: bool) {
-        if world.now.get() >= self.outage_until {
+        if !self.has_outage(world) {
             self.append(
                 world,
                 LogEntry::Liveness { member: member.into(), boot_id, up, has_stopped },
@@ -88,18 +84,24 @@ impl Cluster {
         }
         for (_, request, mailbox) in Vec::from_iter(self.network.extract_if(.., |it| it.0 <= now)) {
             let reply = match request {
-                Request::Command(command) => {
+                Request::Command(command) | Request::Urgent(command) => {
                     self.append(world, LogEntry::Command(command, mailbox));
                     continue;
                 }
                 Request::Ask(query) => self.machine.ask(query),
+                // It reads a node that can be behind, and waits as long as its client does.
                 Request::Watch(query) => {
                     match self.follower.on_watch(&json!(query.envelope())).unwrap() {
                         Watch::Answer(answer) => answer,
-                        Watch::Wait(_) => json!([]),
+                        Watch::Wait(_) => {
+                            let is_awaited = Rc::strong_count(&mailbox) > 1;
+                            self.network.extend(
+                                is_awaited.then(|| (now + 40, Request::Watch(query), mailbox)),
+                            );
+                            continue;
+                        }
                     }
                 }
-                Request::Confirm(id) => json!([self.machine.state.has_claim(id)]),
             };
             mailbox.set(Some((now + world.latency(), reply)));
         }

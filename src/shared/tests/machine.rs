@@ -171,7 +171,8 @@ impl Machine {
     pub fn check_end(&mut self, world: &World) {
         self.check_snapshot(world);
         let saved = saved(&self.state);
-        for rest in [&saved["claims"], &saved["jobs"], &saved["delays"]["locks"]] {
+        for rest in [&saved["claims"], &saved["jobs"], &saved["delays"]["locks"], &saved["revoked"]]
+        {
             assert_eq!(*rest, json!([]), "claims, jobs or lock delays remain");
         }
         assert_eq!(self.state.next_tick(), None, "the idle state requests a tick");

@@ -4,11 +4,12 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
+use crate::shared::error::Error;
 use crate::shared::format::{
-    self, Action, Effect, End, ExpectedVersion, Outcome, Query, Target, Text,
+    self, Action, Effect, End, ExpectedVersion, HoldMode, Outcome, Query, Target, Text,
 };
 
-use super::process::{Error, OwnedClaim, Process};
+use super::process::{Guard, Process};
 use super::{JobPlan, World};
 
 pub const QUEUE: &str = "jobs";
@@ -47,14 +48,16 @@ pub async fn work(process: Rc<Process>) {
             let _ = process.command(Action::Transaction { claims, versions, effects }).await;
         }
         let target = if world.fault(550) {
-            Target::Lock { name: any_name(world), may_wait: world.chance(850), value: None }
+            let (may_wait, at_least_ms) = (world.chance(850), 500 * u64::from(world.chance(100)));
+            Target::Lock { name: any_name(world), may_wait, value: None, at_least_ms }
         } else if world.fault(300) {
             let value = process.name.as_str().into();
-            Target::Key { map: HELD.into(), key: any_name(world), value }
+            let mode = if world.chance(200) { HoldMode::IfAbsent } else { HoldMode::Replace };
+            Target::Key { map: HELD.into(), key: any_name(world), value, mode }
         } else {
             Target::Job { queue: QUEUE.into(), max_attempts: world.max_attempts }
         };
-        let acquire = process.acquire(&target, world.soon(6_000));
+        let acquire = process.acquire(&target, world.between(0, 6_000));
         // The program may drop the wait at any point.
         let drops_at = if world.fault(100) { world.soon(1_000) } else { u64::MAX };
         let Ok(Ok((guard, state))) = process.before(drops_at, acquire).await else { continue };
@@ -63,7 +66,7 @@ pub async fn work(process: Rc<Process>) {
             Target::Job { .. } => do_job(&process, guard, state.job.unwrap()).await,
             Target::Key { .. } => {
                 world.count("held keys");
-                keep(&process, &guard).await;
+                keep(&process).await;
                 release_or_drop(world, guard, End::NotDone).await;
             }
         }
@@ -71,26 +74,23 @@ pub async fn work(process: Rc<Process>) {
 }
 
 /// The program may keep a guard that is lost.
-async fn keep(process: &Process, guard: &OwnedClaim) {
+async fn keep(process: &Process) {
     let world = &process.world;
     process.sleep_until(world.soon(if world.fault(400) { 2_500 } else { 100 })).await;
-    if guard.claim.time_left().is_zero() {
-        world.count(if process.lease_ms.is_some() { "lost leases" } else { "lost sessions" });
-    }
 }
 
-async fn release_or_drop(world: &World, guard: OwnedClaim, release: End) {
+async fn release_or_drop(world: &World, guard: Guard, release: End) {
     if !world.fault(300) {
-        let _ = guard.release(release).await;
+        guard.release(release).await;
     }
 }
 
-async fn use_lock(process: &Process, guard: OwnedClaim, name: Text) {
+async fn use_lock(process: &Process, guard: Guard, name: Text) {
     let (world, token) = (&process.world, guard.token);
     let former = world.tokens.borrow_mut().insert(name.clone(), token);
     assert!(former < Some(token), "the token {token} follows {former:?}");
     world.count("owners");
-    keep(process, &guard).await;
+    keep(process).await;
     if world.chance(500) {
         let (map, value) = (FENCED.into(), token.to_string().into());
         let write = Effect::Put { map, key: name, value, ttl_ms: None };
@@ -99,7 +99,7 @@ async fn use_lock(process: &Process, guard: OwnedClaim, name: Text) {
     release_or_drop(world, guard, End::NotDone).await;
 }
 
-async fn do_job(process: &Process, guard: OwnedClaim, job: Text) {
+async fn do_job(process: &Process, guard: Guard, job: Text) {
     let world = &process.world;
     let JobPlan { is_bad, due_at } = world.jobs.borrow()[&job];
     assert!(world.now.get() >= due_at, "the job {job:?} starts before {due_at} ms");
@@ -107,9 +107,10 @@ async fn do_job(process: &Process, guard: OwnedClaim, job: Text) {
         world.count("failed attempts");
         return;
     }
-    keep(process, &guard).await;
+    keep(process).await;
     if world.fault(300) {
-        return release_or_drop(world, guard, End::Done).await;
+        let end = if world.chance(200) { End::Interrupted } else { End::Done };
+        return release_or_drop(world, guard, end).await;
     }
     let (map, ttl_ms) = (Text::from("results"), Some(world.between(1, 2_000)));
     let mut effects = vec![

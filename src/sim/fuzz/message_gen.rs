@@ -95,7 +95,9 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             seq: number(),
             leader_commit: Index(number()),
             quorum_age_us: number(),
-            keep_from: Index(number()),
+            confirmation: Some(Index(number())).filter(|token| token.0 > 0).map(|token| {
+                crate::raft::message::Confirmation { token, seq: token.0, lag_us: token.0 / 2 }
+            }),
         })),
         9 => Message::Raft(RaftMessage::HeartbeatReply(HeartbeatReply {
             term: Term(number()),

@@ -159,7 +159,7 @@ impl Attack {
                 seq,
                 leader_commit,
                 quorum_age_us: 0,
-                keep_from: index,
+                confirmation: None,
             }),
             16 | 17 => RaftMessage::CommitNotice(CommitNotice { term, leader_commit }),
             _ => {

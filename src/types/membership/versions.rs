@@ -146,6 +146,11 @@ impl ClusterVersions {
         self.features >= 4
     }
 
+    /// Returns whether heartbeats may contain a `Confirmation`.
+    pub fn has_confirmations(self) -> bool {
+        self.features >= 4
+    }
+
     /// Returns the lower feature level and the lower program version of the two.
     pub fn common(self, other: ClusterVersions) -> ClusterVersions {
         ClusterVersions {

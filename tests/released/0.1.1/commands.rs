@@ -164,6 +164,8 @@ fn requests_and_copies() {
         assert_eq!([site.run("query", 0), site.run("query --local 1", 0)], ["5\n"; 2]);
         assert_eq!(site.with_input("query -", "null"), "5\n");
         site.run("compare", 0);
+        // Only this build can read the files of a cluster that it has created.
+        let site = Site { program: env!("CARGO_BIN_EXE_kontiki").into(), ..site };
         site.run("backup backup", 0);
         drop(nodes);
         site.run("export logs/a export --without-state", 0);

@@ -18,7 +18,8 @@
 //!                             0  Matched    n index
 //!                             1  Mismatch   n prev_log_index, n hint_index, n hint_term
 //!                             2  Stale
-//!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n keep_from
+//!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n token or 0;
+//!                          with a token: n seq, n lag_us; from feature level 4 on
 //!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full, 1 stalled
 //!   11  CommitNotice        n term, n leader_commit
 //!   12  ReadIndex           n id
@@ -60,9 +61,9 @@ mod hello;
 use bytes::Bytes;
 
 use crate::raft::message::{
-    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Heartbeat, HeartbeatReply,
-    InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage, ReadIndex,
-    ReadIndexReply, RequestVote, RequestVoteReply, TimeoutNow,
+    AppendEntries, AppendEntriesReply, AppendOutcome, CommitNotice, Confirmation, Heartbeat,
+    HeartbeatReply, InstallSnapshot, InstallSnapshotReply, PreVote, PreVoteReply, RaftMessage,
+    ReadIndex, ReadIndexReply, RequestVote, RequestVoteReply, TimeoutNow,
 };
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::entry::{
@@ -213,9 +214,13 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
         RaftMessage::AppendEntries(append) => put_append_entries(append, out),
         RaftMessage::AppendEntriesReply(reply) => put_append_entries_reply(reply, out),
         RaftMessage::Heartbeat(heartbeat) => {
-            let Heartbeat { term, seq, leader_commit, quorum_age_us, keep_from } = *heartbeat;
-            let numbers = [term.0, seq, leader_commit.0, quorum_age_us, keep_from.0];
-            put_numbers(KIND_HEARTBEAT, numbers, out);
+            let Heartbeat { term, seq, leader_commit, quorum_age_us, confirmation } = *heartbeat;
+            let token = confirmation.map_or(0, |it| it.token.0);
+            put_numbers(KIND_HEARTBEAT, [term.0, seq, leader_commit.0, quorum_age_us, token], out);
+            confirmation
+                .iter()
+                .flat_map(|it| [it.seq, it.lag_us])
+                .for_each(|it| put_varint(out, it));
         }
         RaftMessage::HeartbeatReply(reply) => {
             let numbers = [reply.term.0, reply.seq, reply.matched.0, reply.verified.0];
@@ -336,7 +341,10 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             seq: from.varint()?,
             leader_commit: take_index(from)?,
             quorum_age_us: from.varint()?,
-            keep_from: take_index(from)?,
+            confirmation: match take_index(from)? {
+                Index(0) => None,
+                token => Some(Confirmation { token, seq: from.varint()?, lag_us: from.varint()? }),
+            },
         }),
         KIND_HEARTBEAT_REPLY => RaftMessage::HeartbeatReply(HeartbeatReply {
             term: take_term(from)?,
@@ -700,7 +708,7 @@ mod tests {
             seq: 10_000,
             leader_commit: Index(1_000_000),
             quorum_age_us: 30_000,
-            keep_from: Index(0),
+            confirmation: None,
         }));
         assert_eq!(encoded(&beat).len(), 1 + 1 + 2 + 3 + 3 + 1);
     }

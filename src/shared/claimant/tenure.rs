@@ -19,7 +19,7 @@ const MIN_DEFAULT_LEASE: Duration = Duration::from_secs(5);
 
 /// The times of a claim. It survives a failover that takes less than `validity - interval`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub struct Limits {
     /// Time after which the client confirms the claim again.
     interval: Duration,
     /// Time for which the owner relies on a confirmation.
@@ -49,7 +49,7 @@ impl Limits {
 
 /// Returns a lease that survives three election timeouts. A remote client needs two of them to give
 /// up a silent node.
-pub(super) fn default_lease(election_timeout: Duration) -> Duration {
+pub fn default_lease(election_timeout: Duration) -> Duration {
     MIN_DEFAULT_LEASE.max(election_timeout * 6)
 }
 
@@ -66,27 +66,16 @@ enum Phase {
     Released,
 }
 
-/// The next task of the client for a claim.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Step {
-    Wait,
-    Confirm,
-    /// Send the release of a lost claim. Returned once.
-    Release,
-    /// The claim needs nothing more.
-    Forget,
-}
-
 /// Whether the caller receives a claim that the cluster has granted.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Start {
+pub enum Start {
     Started,
     NeedsConfirmation,
     HasEnded,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Tenure {
+pub struct Tenure {
     limits: Limits,
     phase: Phase,
     /// When the last successful confirmation was sent.
@@ -132,7 +121,13 @@ impl Tenure {
     /// Records that the claim existed at some time after `sent_at`.
     pub fn on_confirmed(&mut self, sent_at: Duration, now: Duration) {
         self.check_deadline(now);
-        self.confirmed_at = self.confirmed_at.max(sent_at);
+        self.extend(sent_at);
+    }
+
+    /// Like `on_confirmed`, for a confirmation that may have arrived long ago. So it also counts after
+    /// the deadline, unless a call has already noticed the loss.
+    pub fn extend(&mut self, confirmed_at: Duration) {
+        self.confirmed_at = self.confirmed_at.max(confirmed_at);
     }
 
     /// Records that the claim has ended, or cannot be confirmed. It may still exist in the cluster,
@@ -154,51 +149,32 @@ impl Tenure {
         self.phase = if was_held { Phase::Releasing } else { Phase::Released };
     }
 
-    /// Ends a claim that the program has not received. Returns whether it needs a release.
-    pub fn withdraw(&mut self) -> bool {
-        let is_waiting = self.phase == Phase::Waiting;
-        if is_waiting {
+    pub fn interval(&self) -> Duration {
+        self.limits.interval
+    }
+
+    /// Returns when the claim needs its next confirmation.
+    pub fn confirm_at(&self) -> Option<Duration> {
+        let is_needed = matches!(self.phase, Phase::Waiting | Phase::Held | Phase::Releasing);
+        is_needed.then(|| self.confirmed_at.saturating_add(self.limits.interval))
+    }
+
+    /// Returns when the claim is lost or needs its release, unless there is another input.
+    pub fn ends_at(&self) -> Duration {
+        match self.phase {
+            Phase::Held => self.deadline(),
+            Phase::Lost { release_at } => release_at,
+            _ => Duration::MAX,
+        }
+    }
+
+    /// Returns `true` once, when the grace period of a lost claim has passed.
+    pub fn take_due_release(&mut self, now: Duration) -> bool {
+        let is_due = matches!(self.phase, Phase::Lost { release_at } if release_at <= now);
+        if is_due {
             self.phase = Phase::Released;
         }
-        is_waiting
-    }
-
-    pub fn needs_confirmation(&mut self, now: Duration) -> bool {
-        self.is_older_than(self.limits.interval, now)
-    }
-
-    /// Returns whether the claim is worth a place in a confirmation that other claims need.
-    pub fn may_join_confirmation(&mut self, now: Duration) -> bool {
-        self.is_older_than(self.limits.interval / 2, now)
-    }
-
-    fn is_older_than(&mut self, age: Duration, now: Duration) -> bool {
-        self.check_deadline(now);
-        let is_old = now.saturating_sub(self.confirmed_at) >= age;
-        is_old && matches!(self.phase, Phase::Waiting | Phase::Held | Phase::Releasing)
-    }
-
-    /// Returns the time up to which `next_step` returns `Wait`, unless there is another input.
-    pub fn next_step_at(&self) -> Duration {
-        match self.phase {
-            Phase::Lost { release_at } => release_at,
-            Phase::Released => Duration::ZERO,
-            _ => self.confirmed_at.saturating_add(self.limits.interval),
-        }
-    }
-
-    pub fn next_step(&mut self, now: Duration) -> Step {
-        if self.needs_confirmation(now) {
-            return Step::Confirm;
-        }
-        match self.phase {
-            Phase::Lost { release_at } if now >= release_at => {
-                self.phase = Phase::Released;
-                Step::Release
-            }
-            Phase::Released => Step::Forget,
-            _ => Step::Wait,
-        }
+        is_due
     }
 }
 
@@ -221,18 +197,18 @@ mod tests {
     #[test]
     fn a_lost_claim_is_not_confirmed_again_and_is_released_after_the_grace_period() {
         let mut tenure = held(Limits::of_lease(ms(400)));
-        assert_eq!([99, 100].map(|at| tenure.next_step(ms(at))), [Step::Wait, Step::Confirm]);
+        assert_eq!(tenure.confirm_at(), Some(ms(100)));
         // This reply is the first input after the deadline.
         tenure.on_confirmed(ms(290), ms(300));
         assert_eq!(tenure.time_left(ms(300)), ms(0));
-        let steps = [399, 400, 401].map(|at| tenure.next_step(ms(at)));
-        assert_eq!(steps, [Step::Wait, Step::Release, Step::Forget]);
+        assert_eq!(tenure.confirm_at(), None);
+        assert_eq!([399, 400, 401].map(|at| tenure.take_due_release(ms(at))), [false, true, false]);
     }
 
     #[test]
     fn a_waiter_survives_an_outage_but_needs_a_confirmation_to_start() {
         let mut tenure = Tenure::new(Limits::of_lease(ms(400)), ms(0));
-        assert_eq!(tenure.next_step(ms(9_000)), Step::Confirm);
+        assert_eq!(tenure.confirm_at(), Some(ms(100)));
         assert_eq!(tenure.start(true, ms(9_000)), Start::NeedsConfirmation);
         tenure.on_confirmed(ms(9_000), ms(9_200));
         assert_eq!(tenure.start(false, ms(9_200)), Start::NeedsConfirmation);
@@ -271,15 +247,13 @@ mod tests {
                     if exists { tenure.on_confirmed(sent_at, now) } else { tenure.on_ended(now) }
                 }
                 let arrives_at = now + ms(there);
-                match tenure.next_step(now) {
-                    Step::Confirm => {
-                        prop_assert!(!was_lost);
-                        replies.push((arrives_at + ms(back), now, arrives_at < ms(ends_at)));
-                    }
-                    Step::Release => next_starts_at = next_starts_at.min(arrives_at),
-                    Step::Wait | Step::Forget => {}
-                }
                 let left = tenure.time_left(now);
+                if tenure.confirm_at().is_some_and(|at| at <= now) {
+                    prop_assert!(!was_lost);
+                    replies.push((arrives_at + ms(back), now, arrives_at < ms(ends_at)));
+                } else if tenure.take_due_release(now) {
+                    next_starts_at = next_starts_at.min(arrives_at);
+                }
                 let is_in_time = now + left + limits.grace <= next_starts_at;
                 prop_assert!(left.is_zero() || !was_lost && is_in_time);
                 was_lost = left.is_zero();

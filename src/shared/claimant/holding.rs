@@ -1,0 +1,136 @@
+//! One claim that may exist in the cluster: why it is lost, and how far its release has come.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::shared::error::Loss;
+use crate::shared::format::{End, Text};
+
+use super::tenure::Tenure;
+use super::terms::{Facts, Watchdog};
+
+/// The session that keeps a claim without a lease alive.
+#[derive(Clone, Copy)]
+pub struct Session {
+    pub number: u64,
+    pub fencing_token: u64,
+    /// Whether the heartbeats of the leader confirm the claim. This needs a cluster in which a break
+    /// waits for the release.
+    pub has_heartbeats: bool,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Release {
+    Unsent,
+    /// The key stays for a further `hold`. The time is known once the cluster answers again.
+    Lingering {
+        until: Option<Duration>,
+    },
+    Due {
+        end: End,
+        at: Duration,
+    },
+    Sent(End),
+    /// The cluster no longer has the claim, or never answers again.
+    Finished,
+}
+
+pub struct Holding {
+    pub tenure: Tenure,
+    /// `None` for a lease.
+    pub session: Option<Session>,
+    pub cluster_changes: u64,
+    pub watchdog: Option<Arc<Watchdog>>,
+    /// The map and the key that it holds.
+    pub key: Option<(Text, Text)>,
+    /// Whether it needs confirmations. A member that waits needs none.
+    pub is_kept: bool,
+    /// Whether a wait or a guard refers to it.
+    pub has_handle: bool,
+    /// Whether a command of the program has removed it.
+    pub is_gone: bool,
+    /// When the program has received it.
+    pub started_at: Option<Duration>,
+    /// When to tell the cluster of the start, and the wall clock of the start.
+    pub announcement: Option<(Duration, u64)>,
+    pub loss: Option<Loss>,
+    pub release: Release,
+}
+
+impl Holding {
+    /// Extends or ends the claim, according to the facts.
+    pub fn refresh(&mut self, facts: &Facts) {
+        let standing = self.session.map(|session| {
+            let standing = facts.standing.filter(|it| it.fencing_token == session.fencing_token)?;
+            Some(standing.confirmed_at.filter(|_| session.has_heartbeats))
+        });
+        if let Some(Some(Some(confirmed_at))) = standing {
+            self.tenure.extend(confirmed_at);
+        }
+        let is_overdue = self.started_at.is_some() && self.tenure.time_left(facts.now).is_zero();
+        if standing == Some(None) || facts.cluster_changes != self.cluster_changes {
+            self.lose(Loss::Outage, facts.now);
+        } else if self.loss.is_none() && is_overdue {
+            self.loss = Some(Loss::Outage);
+        } else if self.watchdog_deadline() <= facts.now {
+            self.lose(Loss::Watchdog, facts.now);
+        }
+    }
+
+    pub fn lose(&mut self, cause: Loss, now: Duration) {
+        self.loss.get_or_insert(cause);
+        self.tenure.on_ended(now);
+    }
+
+    /// Records that the program has stopped its work, so that the release may follow at once.
+    pub fn end(&mut self, now: Duration) {
+        self.loss.get_or_insert(Loss::Ended);
+        self.tenure.on_releasing(now);
+    }
+
+    fn watchdog_deadline(&self) -> Duration {
+        let watchdog = self.watchdog.as_ref().zip(self.started_at).filter(|_| self.loss.is_none());
+        watchdog.map_or(Duration::MAX, |(watchdog, started_at)| watchdog.deadline(started_at))
+    }
+
+    pub fn time_left(&mut self, now: Duration) -> Result<Duration, Loss> {
+        let left = self.tenure.time_left(now).min(self.watchdog_deadline().saturating_sub(now));
+        self.loss.map_or(Ok(left), Err)
+    }
+
+    /// Plans the release, unless there is one. After an outage, a release before the next `hold` would
+    /// remove the key of a healthy process for a moment.
+    pub fn plan_release(&mut self, end: End, now: Duration) {
+        if self.release == Release::Unsent {
+            self.release = match (&self.key, self.loss) {
+                (Some(_), Some(Loss::Outage)) => Release::Lingering { until: None },
+                _ => Release::Due { end, at: now },
+            };
+        }
+    }
+
+    /// Returns the end of a claim that the program has not finished.
+    pub fn unfinished(&self, end: End) -> End {
+        if self.started_at.is_some() { end } else { End::Unused }
+    }
+
+    /// Returns when it needs a request that confirms it, or that shows the end of an outage.
+    pub fn confirm_at(&self) -> Option<Duration> {
+        let has_heartbeats = self.session.is_some_and(|session| session.has_heartbeats);
+        match self.release {
+            Release::Lingering { until: None } => Some(Duration::ZERO),
+            Release::Finished => None,
+            _ => self.tenure.confirm_at().filter(|_| self.is_kept && !has_heartbeats),
+        }
+    }
+
+    /// Returns when it needs anything other than a confirmation.
+    pub fn due_at(&self) -> Duration {
+        let release_at = match self.release {
+            Release::Lingering { until: Some(at) } | Release::Due { at, .. } => at,
+            _ => Duration::MAX,
+        };
+        let announce_at = self.announcement.map_or(Duration::MAX, |(at, _)| at);
+        self.tenure.ends_at().min(self.watchdog_deadline()).min(release_at).min(announce_at)
+    }
+}
