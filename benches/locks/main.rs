@@ -3,6 +3,7 @@
 //! ```text
 //!   --rounds N      number of rounds (default: 5)
 //!   --secs S        duration of each measurement in seconds (default: 3)
+//!   --busy S        only count the lost locks beside busy threads, for this time with each load
 //!   --durable DIR   folder for the logs (default: the target folder)
 //! ```
 //!
@@ -11,6 +12,7 @@
 //! the rounds. A ratio is the median of the ratios in each round. `benches/peers/src/shared` compares
 //! the locks with those of other systems.
 
+mod load;
 mod member;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
@@ -134,7 +136,11 @@ impl Cluster {
     }
 
     fn cpu_seconds(&mut self) -> Result<f64, BoxError> {
-        self.members.iter_mut().map(|member| member.ask("cpu", 0.0)).sum()
+        Ok(self.ask_all("cpu")?.into_iter().sum())
+    }
+
+    fn ask_all(&mut self, request: &str) -> Result<Vec<f64>, BoxError> {
+        self.members.iter_mut().map(|member| member.ask(request, 0.0)).collect()
     }
 }
 
@@ -195,13 +201,38 @@ fn print_writes(cluster: &mut Cluster, rounds: usize, seconds: f64) -> Result<()
     Ok(())
 }
 
+fn print_losses(cluster: &mut Cluster, time: Duration) -> Result<(), BoxError> {
+    cluster.settle()?;
+    cluster.ask_all("keep")?;
+    let remote = SharedClient::remote(&cluster.remote);
+    println!("beside busy threads            seconds   lost locks   members marked down");
+    for name in ["no other load", "large puts", "expiring keys", "dropped guards"] {
+        let (tokens, start) = (cluster.ask_all("token")?, Instant::now());
+        match name {
+            "no other load" => thread::sleep(time),
+            "large puts" => load::large_puts(&remote, time),
+            "expiring keys" => load::expiring_keys(&remote, time)?,
+            _ => _ = cluster.members[FOLLOWER].ask("drop", 60_000.0)?,
+        }
+        let losses: f64 = cluster.ask_all("losses")?.into_iter().sum();
+        let down =
+            cluster.ask_all("token")?.into_iter().zip(tokens).filter(|(new, old)| new != old);
+        println!(
+            "{name:27} {:10.0} {losses:12} {:21}",
+            start.elapsed().as_secs_f64(),
+            down.count()
+        );
+    }
+    Ok(())
+}
+
 fn main() -> Result<(), BoxError> {
     if let [_, command, config, name] = &Vec::from_iter(env::args())[..]
         && command == "member"
     {
         return member::run(config, name);
     }
-    let (mut rounds, mut seconds) = (5, 3.0);
+    let (mut rounds, mut seconds, mut busy) = (5, 3.0, None);
     let mut durable = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
@@ -210,6 +241,7 @@ fn main() -> Result<(), BoxError> {
             Long("bench") => {}
             Long("rounds") => rounds = args.value()?.parse()?,
             Long("secs") => seconds = args.value()?.parse()?,
+            Long("busy") => busy = Some(Duration::from_secs(args.value()?.parse()?)),
             Long("durable") => durable = args.value()?.into(),
             other => return Err(other.unexpected().into()),
         }
@@ -219,6 +251,9 @@ fn main() -> Result<(), BoxError> {
     }
     let folder = TempDir::below(&durable)?;
     let mut cluster = Cluster::start(folder.path())?;
+    if let Some(time) = busy {
+        return load::beside_busy_threads(|| print_losses(&mut cluster, time));
+    }
     print_lock_rates(&mut cluster, rounds, seconds)?;
     print_take_overs(&mut cluster, rounds)?;
     print_writes(&mut cluster, rounds, seconds)

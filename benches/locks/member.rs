@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// Number of pending writes.
 pub const WINDOW: usize = 64;
+
+static LOSSES: AtomicU32 = AtomicU32::new(0);
 
 pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
     let node = RaftNode::new(Config::load(config)?.state_machine(|_| Shared::default()), name)?;
@@ -30,6 +33,20 @@ pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
                 guard = Some(client.lock("held").acquire().wait()?);
             }
             "release" => guard.take().ok_or("the lock is not held")?.release().wait()?,
+            // Keeps a lock of its own from now on.
+            "keep" => {
+                let lock = shared.lock(name);
+                thread::spawn(move || {
+                    loop {
+                        if lock.acquire().wait().is_ok_and(|guard| guard.lost().wait().is_ok()) {
+                            LOSSES.fetch_add(1, Ordering::Relaxed);
+                        }
+                    }
+                });
+            }
+            "losses" => answer = LOSSES.swap(0, Ordering::Relaxed).into(),
+            "token" => answer = node.check_committed_entry().fencing_token.unwrap_or(0) as f64,
+            "drop" => crate::load::dropped_guards(&shared, number.parse()?)?,
             "cpu" => {
                 let time = clock_gettime(ClockId::ProcessCPUTime);
                 answer = time.tv_sec as f64 + time.tv_nsec as f64 / 1e9;
