@@ -42,24 +42,24 @@ class _Claim:
     def __enter__(self: C) -> C:
         return self
 
-    def __exit__(self, kind: object, *exception: object) -> None:
+    def __exit__(self, kind: object, error: object = None, *rest: object) -> None:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 self._finish().wait()
-        self._give_up(kind)
+        self._give_up(error)
 
-    def _give_up(self, exception: object) -> None:
-        """`exception` is the class of the exception that ends the block, or `None`."""
+    def _give_up(self, error: object) -> None:
+        """`error` is the exception that ends the block, or `None`."""
         self._claim.abandon()
 
     async def __aenter__(self: C) -> C:
         return self
 
-    async def __aexit__(self, kind: object, *exception: object) -> None:
+    async def __aexit__(self, kind: object, error: object = None, *rest: object) -> None:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
                 await self._finish()
-        self._give_up(kind)
+        self._give_up(error)
 
     @contextlib.contextmanager
     def _ending(self) -> Iterator[None]:

@@ -12,8 +12,8 @@ from .claims import _Claim
 from .endless import Endless
 from .pending import Pending, _PendingClaim
 
-# These end the worker, and are no failures of its job.
-_EXITS = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
+# The exit codes of a worker that ends by itself, or after SIGINT or SIGTERM.
+_CLEAN_CODES = (None, 0, 130, 143)
 
 
 class Job(_Claim, Generic[V]):
@@ -28,13 +28,15 @@ class Job(_Claim, Generic[V]):
         return self._finish()
 
     def put_back(self) -> Pending[None]:
-        """Returns the job without a failed attempt, as an exit or a cancellation in `with` does."""
+        """Returns the job without a failed attempt, as a clean exit in `with` does."""
         return Pending(self._claim.put_back(), json.loads)
 
-    def _give_up(self, exception: object) -> None:
-        if isinstance(exception, type) and issubclass(exception, _EXITS) and self.is_held():
+    def _give_up(self, error: object) -> None:
+        is_exit = isinstance(error, SystemExit) and error.code in _CLEAN_CODES
+        is_stop = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
+        if (is_exit or is_stop) and self.is_held():
             self._claim.put_back()
-        super()._give_up(exception)
+        super()._give_up(error)
 
 
 @dataclass(frozen=True)

@@ -61,6 +61,8 @@ class SharedClient:
         label: str | None = None,
         watchdog: float | None = None,
     ) -> None:
+        if watchdog is not None and watchdog <= 0:
+            raise ValueError(f"watchdog must be more than 0 seconds, or None, not {watchdog}")
         self._client = _native.Structures(
             native_of(cluster), lease, timeout, bool(lock_delay), label, watchdog
         )

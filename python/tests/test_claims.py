@@ -60,8 +60,11 @@ def test_a_worker_that_exits_uses_no_attempt(cluster):
     queue.push(7).wait()
     with pytest.raises(SystemExit), queue.take().wait():
         sys.exit()
-    for end in [KeyboardInterrupt, asyncio.CancelledError, ValueError]:
-        with pytest.raises(end), queue.take().wait() as job:
+    for end in [KeyboardInterrupt, asyncio.CancelledError, SystemExit(1)]:
+        with (
+            pytest.raises((KeyboardInterrupt, asyncio.CancelledError, SystemExit)),
+            queue.take().wait() as job,
+        ):
             raise end
         assert job.attempt == 1
     job = queue.take().wait()

@@ -54,6 +54,32 @@ fn a_member_whose_state_is_behind_keeps_its_lock_and_a_break_waits_for_it() {
 }
 
 #[test]
+fn a_member_whose_lock_is_broken_during_its_delay_neither_starts_nor_blocks_the_lock() {
+    let (cluster, first, is_closed) = blocked_owner(json!({ "request_timeout_ms": 60_000 }));
+    let (lock, operator) = (member(&cluster, 0).lock("lock"), remote(&cluster).lock("lock"));
+    operator.break_lock(first.token()).wait().unwrap();
+    let second = thread::spawn(move || lock.acquire().wait().unwrap());
+    let token = until_some("the second owner", || operator.owner().wait().unwrap()).token;
+    operator.break_lock(token).wait().unwrap();
+    is_closed.store(false, Ordering::SeqCst);
+    assert!(second.join().unwrap().token() > token);
+}
+
+#[test]
+fn a_lock_delay_does_not_use_the_minimum_time() {
+    let cluster = builder(1, json!({})).start();
+    let (shared, connection) = (member(&cluster, 0), Remote::connect(&cluster.configs[0]).unwrap());
+    let dead =
+        SharedClient::remote(&connection).lease(ms(2_000)).lock("lock").acquire().wait().unwrap();
+    let _ = connection.close(Duration::ZERO);
+    shared.lock("lock").break_lock(dead.token()).wait().unwrap();
+    shared.lock("lock").at_least(ms(1_500)).acquire().wait().unwrap().release().wait().unwrap();
+    let released_at = Instant::now();
+    let _next = shared.lock("lock").acquire().wait().unwrap();
+    assert!(released_at.elapsed() > ms(750), "{:?}", released_at.elapsed());
+}
+
+#[test]
 fn a_member_whose_state_machine_hangs_gives_its_lock_up() {
     let (cluster, guard, is_closed) = blocked_owner(json!({ "request_timeout_ms": 500 }));
     until("the loss", || guard.loss() == Some(Loss::Outage));
@@ -86,7 +112,7 @@ fn an_owner_learns_of_a_loss_at_once_and_why() {
 #[test]
 fn a_program_that_hangs_loses_its_claims_to_the_watchdog() {
     let cluster = builder(1, json!({})).start();
-    for shared in [member(&cluster, 0), remote(&cluster)] {
+    for shared in [member(&cluster, 0), remote(&cluster).lease(100 * TIMEOUT)] {
         let (shared, other) = (shared.watchdog(ms(1_500)), member(&cluster, 0));
         let guard = shared.lock("lock").acquire().wait().unwrap();
         let key = shared.map("map").hold("key", &1).wait().unwrap();

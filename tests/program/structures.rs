@@ -79,7 +79,7 @@ fn a_lock_is_shown_and_broken_after_a_question() {
     let shared = SharedClient::new(&site.node).label("next");
     let waiting = shared.lock("l").publishing(&7).acquire();
     let waiting = std::thread::spawn(|| waiting.wait());
-    until("the waiter", || site.run("owner l", 0).ends_with("waiter  next\n"));
+    until("the waiter", || site.run("owner l", 0).ends_with("waiter    next\n"));
     let token = lines(&site, "owner l --json", 0)[0]["owner"]["token"].as_u64().expect("a token");
 
     assert_contains(&site.run("break l", 1), "pass --yes");
@@ -164,9 +164,6 @@ fn at_least_keeps_the_lock_also_after_a_signal() {
         site.run("break l --yes", 0);
         fs::remove_file(site.folder.path().join("started")).expect("a file");
     }
-
-    site.run("lock l --at-least 3600 -- /missing", 127);
-    site.run("owner l", 4);
 
     // The command has had the lock to its end, so a later loss does not change the exit code.
     let mut holder = site.spawn_lock("l --at-least 3600", "echo > started");

@@ -159,19 +159,14 @@ fn hold(
         abandon(session, guard, SHORT_REQUEST_TIME);
         return Err(failure);
     };
-    if let (Err(error), Some(_)) = (&ended, options.at_least) {
-        // Another host may have the command.
-        let lock = shared.without_lock_delay().within(SHORT_REQUEST_TIME).lock(name);
-        let _ = lock.break_lock(guard.token()).wait();
-        abandon(session, guard, SHORT_REQUEST_TIME);
-        return Err(process::cannot_run(command, error));
-    }
     let is_kept = ended.is_ok() && guard.is_held() && monotonic_time() < keeps_until;
     while is_kept && guard.is_held() && monotonic_time() < keeps_until && !caller.is_interrupted() {
         thread::sleep(POLL_INTERVAL);
     }
     match release(guard, &mut caller) {
         Some(Ok(())) => {}
+        // The cluster keeps the rest of the time.
+        Some(Err(Error::Lost(Loss::Outage))) if is_kept => {}
         Some(Err(Error::Lost(_))) if is_kept => output::warn(format!(
             "the lock {name:?} was lost after the command, before the end of --at-least"
         )),

@@ -9,6 +9,9 @@ use crate::shared::format::{End, Text};
 use super::tenure::Tenure;
 use super::terms::{Facts, Watchdog};
 
+/// Time between the end of the watchdog and the release, in which other threads can stop their work.
+const WATCHDOG_GRACE: Duration = Duration::from_millis(100);
+
 /// The session that keeps a claim without a lease alive.
 #[derive(Clone, Copy)]
 pub struct Session {
@@ -45,6 +48,8 @@ pub struct Holding {
     pub key: Option<(Text, Text)>,
     /// Whether it needs confirmations. A member that waits needs none.
     pub is_kept: bool,
+    /// Whether another client can revoke it.
+    pub is_granted: bool,
     /// Whether a wait or a guard refers to it.
     pub has_handle: bool,
     /// Whether a command of the program has removed it.
@@ -78,8 +83,12 @@ impl Holding {
     }
 
     pub fn lose(&mut self, cause: Loss, now: Duration) {
-        self.loss.get_or_insert(cause);
-        self.tenure.on_ended(now);
+        let grace = match (self.started_at, *self.loss.get_or_insert(cause)) {
+            (None, _) => Duration::ZERO,
+            (_, Loss::Watchdog) => WATCHDOG_GRACE,
+            _ => Duration::MAX,
+        };
+        self.tenure.end_within(grace, now);
     }
 
     /// Records that the program has stopped its work, so that the release may follow at once.

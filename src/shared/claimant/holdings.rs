@@ -154,9 +154,9 @@ impl Holdings {
         }
     }
 
-    /// Keeps one watch pending while the program holds a claim.
+    /// Keeps one watch pending while a claim is granted.
     fn watch(&mut self, facts: &Facts, outbox: &mut Outbox) {
-        let held = || self.by_id.values().filter(|it| it.started_at.is_some() && it.loss.is_none());
+        let held = || self.by_id.values().filter(|it| it.is_granted && it.loss.is_none());
         if self.watch.is_some() || held().next().is_none() {
             return;
         }
@@ -292,6 +292,7 @@ impl Holdings {
                 _ => None,
             },
             is_kept: false,
+            is_granted: false,
             has_handle: true,
             is_gone: false,
             started_at: None,
@@ -306,6 +307,21 @@ impl Holdings {
     /// Starts the confirmations.
     pub fn keep(&mut self, id: ClaimId, facts: &Facts, outbox: &mut Outbox) {
         self.update(id, facts, outbox, |holding| holding.is_kept = true);
+    }
+
+    /// Starts the confirmations and the watch. A claim can be broken while it waits for a lock delay, and
+    /// then blocks its lock like any other.
+    pub fn on_granted(&mut self, id: ClaimId, facts: &Facts, outbox: &mut Outbox) {
+        let session = self.update(id, facts, outbox, |holding| {
+            (holding.is_kept, holding.is_granted) = (true, true);
+            holding.session
+        });
+        let is_uncovered =
+            |it: &mut (_, _)| session.flatten().is_some_and(|own| Some(own.number) != it.1);
+        self.watch.take_if(is_uncovered).into_iter().for_each(|(id, _)| outbox.cancel(id));
+        if self.watch.is_none() {
+            self.visit_at = self.visit_at.min(self.watch_at.max(facts.now + PAUSE));
+        }
     }
 
     /// Gives a granted claim to the program if this is possible. With `announces`, the cluster learns
@@ -324,18 +340,10 @@ impl Holdings {
                 holding.announcement =
                     announces.then_some((facts.now + ANNOUNCE_AFTER, facts.unix_us));
             }
-            (start, holding.key.clone(), holding.session)
+            (start, holding.key.clone().filter(|_| start == Start::Started))
         });
-        let Some((start, key, session)) = started else { return Start::HasEnded };
-        if start == Start::Started {
-            key.into_iter().for_each(|key| self.keys.on_started(key, id));
-            let is_uncovered =
-                |it: &mut (_, _)| session.is_some_and(|own| Some(own.number) != it.1);
-            self.watch.take_if(is_uncovered).into_iter().for_each(|(id, _)| outbox.cancel(id));
-            if self.watch.is_none() {
-                self.visit_at = self.visit_at.min(self.watch_at.max(facts.now + PAUSE));
-            }
-        }
+        let Some((start, key)) = started else { return Start::HasEnded };
+        key.into_iter().for_each(|key| self.keys.on_started(key, id));
         start
     }
 

@@ -133,9 +133,14 @@ impl Tenure {
     /// Records that the claim has ended, or cannot be confirmed. It may still exist in the cluster,
     /// where a release frees it at once. So the release waits until the owner has stopped its work.
     pub fn on_ended(&mut self, now: Duration) {
+        self.end_within(Duration::MAX, now);
+    }
+
+    /// Like `on_ended`, with a limit for the grace period.
+    pub fn end_within(&mut self, limit: Duration, now: Duration) {
         self.phase = match self.phase {
             Phase::Waiting | Phase::Held => {
-                Phase::Lost { release_at: now.saturating_add(self.limits.grace) }
+                Phase::Lost { release_at: now.saturating_add(self.limits.grace.min(limit)) }
             }
             Phase::Releasing => Phase::Released,
             phase => phase,

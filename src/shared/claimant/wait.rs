@@ -363,7 +363,7 @@ impl Wait {
     }
 
     fn on_granted(&mut self, grant: ClaimState, cx: &mut Context<'_>) -> Result<(), Error> {
-        cx.holdings.keep(self.claim_id(), cx.facts, cx.outbox);
+        cx.holdings.on_granted(self.claim_id(), cx.facts, cx.outbox);
         let delay_ms = if self.terms.has_lock_delay { grant.delay_ms } else { 0 };
         self.grant = Some(grant);
         self.delay(end_of_delay(delay_ms, cx), delay_ms, cx)
@@ -377,7 +377,7 @@ impl Wait {
             let query = Query::Delay { lock: name.clone(), token, known_ms: Some(known_ms) };
             let time = self.time_left(cx)?.min(until - now);
             self.watch(Stage::Delayed { until, known_ms }, query, time, cx);
-        } else if self.was_queued && self.must_report_start() {
+        } else if self.must_report_start() {
             let start = Request::Urgent(Action::Start { id, unix_us: cx.facts.unix_us });
             self.send(Stage::Confirming { sent_at: now, is_command: true }, start, cx);
         } else {
@@ -386,10 +386,12 @@ impl Wait {
         Ok(())
     }
 
-    /// Returns whether the end of the claim depends on whether the program has received it. A job counts
-    /// an attempt then, and a lock keeps its minimum time.
+    /// Returns whether the cluster must confirm the start. After a wait, only a job that has started counts
+    /// an attempt, and only such a lock keeps its minimum time. In a delay, the lock may have been broken.
     fn must_report_start(&self) -> bool {
-        matches!(self.target, Target::Job { .. } | Target::Lock { at_least_ms: 1.., .. })
+        let counts =
+            matches!(self.target, Target::Job { .. } | Target::Lock { at_least_ms: 1.., .. });
+        self.was_queued && counts || self.grant.as_ref().is_some_and(|grant| grant.delay_ms > 0)
     }
 
     /// Returns whether the program receives the claim now.

@@ -143,7 +143,10 @@ impl Shared {
                     self.check_claim(&holder)?;
                     let details = legacy::has_details(command.old_format).then(Details::default);
                     self.claim(id, target, holder, (label, details))?;
-                    self.claims.start(id, id.0);
+                    // After any wait, the client reports its start itself.
+                    if self.claim_state(id).is_some_and(|state| state.delay_ms == 0) {
+                        self.claims.start(id, id.0);
+                    }
                 }
                 Answer::Claim(self.claim_state(id))
             }

@@ -9,6 +9,7 @@ use crate::shared::Shared;
 use crate::shared::format::{
     Action, ClaimId, Effect, End, LEVEL, Listing, Outcome, Query, Text, refusal,
 };
+use crate::shared::state::saved::SavedClaim;
 use crate::{Liveness, Replicated, Restorable};
 
 use super::World;
@@ -100,7 +101,11 @@ impl Machine {
             Effect::Put { map, key, value, .. } if *map == *FENCED => {
                 let owner = self.ask(Query::Owner { lock: key.clone() })[0]["token"].to_string();
                 let is_written = self.get(&map, &key).is_some_and(|(_, it)| *it == *value);
-                let is_owner = *owner == *value;
+                // After its end, a claim with a minimum time still takes the lock.
+                let has_ended = |it: &SavedClaim| {
+                    it.claim.has_ended() && json!(it.claim.token).to_string() == owner
+                };
+                let is_owner = *owner == *value && !self.state.save().claims.iter().any(has_ended);
                 assert!(
                     is_written == is_owner && is_committed == is_owner,
                     "the write with the token {value:?} is {outcome:?}, and the owner is {owner}"
