@@ -1,111 +1,54 @@
-//! Distributes jobs to the workers that are up: `cargo run --example failure_detector` (on Unix).
+//! Divides work among the processes that are up: `cargo run --example failure_detector` (on Unix).
 //!
-//! This program is the coordinator. It runs three voters, and starts three worker processes with
-//! random names. They join the cluster by themselves, each with its process id as a tag.
+//! This program runs three voters, and starts three worker processes with random names. They join the
+//! cluster by themselves, each with its process id as a tag. They divide twelve partitions of a stream
+//! with `Shards`, and add up their records. `consume` is all that a service needs for this.
 //!
-//! The coordinator adds jobs. It suspends one worker during a job until it is marked down and
-//! another one has repeated the job. Then it resumes the worker, whose result is refused. Finally,
-//! it kills another worker.
-//!
-//! ```text
-//!   coordinator ─────── Add ───────────┐
-//!   workers ─────────── Take, Finish ──┼──► log ──► Jobs, on every node
-//!   failure detector ── up, down ──────┘
-//! ```
-//!
-//! Jobs, assignments and liveness changes are entries of the same log, and the state machine
-//! receives them in log order. Therefore, all nodes make the same decisions without comparing
-//! clocks. The workers ask for jobs, so only a worker that is ready receives one.
+//! The program suspends one worker until it is marked down, and resumes it. Then it kills another one.
+//! Each record is still counted once.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::{self, Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
-use kontiki::{BoxError, Client, Config, Entry, Fatal, Liveness, PendingReply, RaftNode};
-use kontiki::{Replicated, RequestError};
-use serde::{Deserialize, Serialize};
+use kontiki::shared::{Error, Shard, Shared, SharedClient};
+use kontiki::{BoxError, Config, Event, RaftNode};
 use serde_json::{Value, json};
 
 const VOTERS: [&str; 3] = ["node0", "node1", "node2"];
 const WORKERS: usize = 3;
-const JOB_DURATION: Duration = Duration::from_millis(200);
-const PAUSE: Duration = Duration::from_millis(20);
+const PARTITIONS: u32 = 12;
+/// The number of records in each partition.
+pub(crate) const RECORDS: u32 = 60;
+pub(crate) const TOTAL: i64 = (PARTITIONS * RECORDS) as i64;
+const TIME_PER_RECORD: Duration = Duration::from_millis(50);
 
-#[derive(Default, Serialize, Deserialize)]
-pub(crate) struct Jobs {
-    /// The members that are up, each with the index of the entry that marked it up.
-    up: BTreeMap<String, u64>,
-    /// The tag `pid` of the workers that are up. A service would publish its address instead.
-    pub(crate) pids: BTreeMap<String, String>,
-    open: BTreeSet<u64>,
-    /// The workers that have a job.
-    assigned: BTreeMap<String, u64>,
-    /// The finished jobs, each with its worker.
-    done: BTreeMap<u64, String>,
+/// Works on the share of this process, with one thread for each partition.
+pub(crate) fn consume(shared: &SharedClient) -> Result<(), Error> {
+    let shards = shared.shards("orders", PARTITIONS);
+    loop {
+        let (shard, shared) = (shards.acquire().wait()?, shared.clone());
+        // The drop of the shard hands it on. After an error, its next owner reads the offset again.
+        thread::spawn(move || {
+            if let Err(error) = consume_partition(&shared, &shard) {
+                println!("process {} stops partition {}: {error}", process::id(), shard.number());
+            }
+        });
+    }
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) enum JobCommand {
-    /// Adds jobs. Known ones are ignored, so the command can be repeated after an error.
-    Add(Vec<u64>),
-    /// Assigns a job to a worker, and returns its number. The worker receives the same job until it
-    /// has finished it, so the command can be repeated after an error. `up_since` is the
-    /// `Status::fencing_token` of the worker.
-    Take { worker: String, up_since: u64 },
-    /// Reports a result with the `up_since` of the assignment. If the worker was marked down since
-    /// then, another worker receives the job, and this result is refused.
-    Finish { job: u64, worker: String, up_since: u64 },
-}
-
-impl Replicated for Jobs {
-    type Command = JobCommand;
-    type Reply = Option<u64>; // the job, or `None` if there is none or the result is refused
-    fn apply(&mut self, command: JobCommand, _: &Entry) -> Result<Option<u64>, Fatal> {
-        Ok(match command {
-            JobCommand::Add(jobs) => {
-                let is_assigned = |job: &u64| self.assigned.values().any(|other| other == job);
-                let is_new = |job: &u64| !self.done.contains_key(job) && !is_assigned(job);
-                self.open.extend(jobs.into_iter().filter(is_new));
-                None
-            }
-            JobCommand::Take { worker, up_since } => {
-                if self.up.get(&worker) != Some(&up_since) {
-                    return Ok(None);
-                }
-                if !self.assigned.contains_key(&worker)
-                    && let Some(job) = self.open.pop_first()
-                {
-                    self.assigned.insert(worker.clone(), job);
-                }
-                self.assigned.get(&worker).copied()
-            }
-            JobCommand::Finish { job, worker, up_since } => {
-                let is_valid = self.up.get(&worker) == Some(&up_since)
-                    && self.assigned.get(&worker) == Some(&job);
-                if is_valid {
-                    self.assigned.remove(&worker);
-                    self.done.insert(job, worker);
-                }
-                is_valid.then_some(job)
-            }
-        })
+fn consume_partition(shared: &SharedClient, shard: &Shard) -> Result<(), Error> {
+    let (offsets, total) = (shared.map::<u32>("offsets"), shared.counter("total"));
+    let key = shard.number().to_string();
+    let first = offsets.get(&key).wait()?.map_or(0, |offset| offset.value);
+    for record in (first..RECORDS).take_while(|_| !shard.is_wanted_back()) {
+        thread::sleep(TIME_PER_RECORD);
+        // If this process was suspended and has lost the shard, the cluster refuses its result.
+        let result = shared.transaction().if_held(shard).add(&total, 1);
+        result.put(&offsets, &key, &(record + 1)).commit().wait()?;
     }
-
-    fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
-        self.open.extend(self.assigned.remove(member));
-        if liveness.up {
-            self.up.insert(member.to_string(), liveness.index);
-        } else {
-            self.up.remove(member);
-            self.pids.remove(member);
-        }
-    }
-
-    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
-        self.pids.extend(tags.get("pid").map(|pid| (member.to_string(), pid.clone())));
-    }
+    shard.wanted_back().wait()
 }
 
 fn main() -> Result<(), BoxError> {
@@ -118,18 +61,6 @@ fn main() -> Result<(), BoxError> {
     }
 }
 
-/// Repeats a request until its outcome is known. The request must be safe to repeat.
-fn repeat<T>(request: impl Fn() -> PendingReply<T>) -> Result<T, RequestError> {
-    loop {
-        match request().wait() {
-            Err(error) if error.is_retryable() || error == RequestError::Unknown => {
-                thread::sleep(PAUSE);
-            }
-            result => return result,
-        }
-    }
-}
-
 pub(crate) fn random_name() -> String {
     format!("worker-{:08x}", getrandom::u32().expect("the system has random numbers"))
 }
@@ -139,7 +70,7 @@ pub(crate) fn join(config: Config, name: &str, port: u16) -> Result<RaftNode, Bo
     let config = config
         .join_as(name, (Ipv4Addr::LOCALHOST, port))?
         .tags(name, [("pid", process::id().to_string())])?
-        .state_machine(|_| Jobs::default());
+        .state_machine(|_| Shared::default());
     let node = RaftNode::new(config, name)?;
     node.start()?;
     Ok(node)
@@ -153,33 +84,7 @@ fn work(name: &str, port: &str, cluster: &str) -> Result<(), BoxError> {
     });
     let config = Config::try_from(serde_json::from_str::<Value>(cluster)?)?;
     let node = join(config, name, port.parse()?)?;
-    let jobs = Client::<Jobs>::new(&node);
-    let worker = name.to_string();
-    loop {
-        // If a reply was lost, this worker has a job without knowing it.
-        repeat(|| {
-            let worker = worker.clone();
-            jobs.wait_until(move |jobs| {
-                (!jobs.open.is_empty() || jobs.assigned.contains_key(&worker)).then_some(())
-            })
-        })?;
-        let Some(up_since) = node.check_committed_entry().fencing_token else {
-            thread::sleep(PAUSE); // this worker is not up yet
-            continue;
-        };
-        let take = || JobCommand::Take { worker: worker.clone(), up_since };
-        let Some(job) = repeat(|| jobs.command(take()))? else { continue };
-        thread::sleep(JOB_DURATION);
-        // With an id, the result is applied only once, and each attempt returns the same reply.
-        let id = format!("job {job} by {worker} under {up_since}");
-        let finish = || JobCommand::Finish { job, worker: worker.clone(), up_since };
-        match repeat(|| jobs.command_once(&*id, finish()))? {
-            Some(_) => println!("{worker} has finished job {job}"),
-            None => {
-                println!("{worker} has finished job {job} too late, token {up_since} is outdated")
-            }
-        }
-    }
+    Ok(consume(&SharedClient::new(&node))?)
 }
 
 /// The worker processes, which are killed on drop.
@@ -207,7 +112,8 @@ fn coordinate() -> Result<(), BoxError> {
     // With other addresses than loopback, `accept_joins` needs a secret.
     let cluster =
         json!({"nodes": nodes, "data_dir": false, "accept_joins": true, "remove_after_ms": "1m"});
-    let config = Config::try_from(&cluster)?.state_machine(|_| Jobs::default());
+    let config = Config::try_from(&cluster)?.state_machine(|_| Shared::default());
+    let mut events = config.events().into_iter().filter(|event| event.node() == VOTERS[0]);
     let voters = VOTERS.map(|name| RaftNode::new(&config, name).expect("a new node"));
     voters.iter().try_for_each(RaftNode::start)?;
     let mut workers = Workers(Vec::new());
@@ -218,46 +124,39 @@ fn coordinate() -> Result<(), BoxError> {
         workers.0.push(worker.stdin(Stdio::piped()).spawn()?);
     }
 
-    let jobs = Client::<Jobs>::new(&voters[0]);
-    let pids = jobs.wait_until(|jobs| (jobs.pids.len() == WORKERS).then(|| jobs.pids.clone()));
-    for (worker, pid) in pids.wait()? {
+    let joined = events.by_ref().filter_map(|event| match event {
+        Event::MemberUp { member, tags, .. } => Some((member, tags.get("pid")?.clone())),
+        _ => None,
+    });
+    for (worker, pid) in joined.take(WORKERS) {
         println!("{worker} has joined with the tag pid={pid}");
     }
+    let total = SharedClient::new(&voters[0]).counter("total");
+    let wait_for_total = |least| -> Result<i64, Error> {
+        while total.get().wait()? < least {
+            thread::sleep(TIME_PER_RECORD);
+        }
+        total.get().wait()
+    };
+    let mut wait_until_down = |worker: &str| {
+        let start = Instant::now();
+        events.find(|it| matches!(it, Event::MemberDown { member, .. } if member == worker));
+        println!("{worker} is down after {} ms", start.elapsed().as_millis());
+    };
     let [_, slow, dead] = &names;
-    let next_job_of = |worker: &str, first| {
-        let worker = worker.to_string();
-        let job = move |jobs: &Jobs| jobs.assigned.get(&worker).copied().filter(|it| *it >= first);
-        jobs.wait_until(job).wait()
-    };
-    let wait_until_down = |worker: &str| {
-        let worker = worker.to_string();
-        jobs.wait_until(move |jobs| (!jobs.up.contains_key(&worker)).then_some(())).wait()
-    };
-    let repeated_by = |job| jobs.wait_until(move |jobs| jobs.done.get(&job).cloned()).wait();
 
-    jobs.command(JobCommand::Add((1..=10).collect())).wait()?;
-    let job = next_job_of(slow, 1)?;
-    thread::sleep(JOB_DURATION / 3); // now, the worker is in the middle of the job
-    let stopped = Instant::now();
+    wait_for_total(TOTAL / 6)?;
     let id = workers.0[1].id().to_string();
     Command::new("kill").args(["-STOP", &id]).status()?;
-    println!("{slow} is suspended during job {job} (kill -STOP)");
-    wait_until_down(slow)?;
-    println!("{slow} is down after {} ms", stopped.elapsed().as_millis());
-    println!("job {job} was repeated by {}", repeated_by(job)?);
+    println!("{slow} is suspended (kill -STOP)");
+    wait_until_down(slow);
     Command::new("kill").args(["-CONT", &id]).status()?;
     println!("{slow} is resumed (kill -CONT)");
 
-    jobs.command(JobCommand::Add((11..=20).collect())).wait()?;
-    let job = next_job_of(dead, 11)?;
-    thread::sleep(JOB_DURATION / 3);
-    let killed = Instant::now();
+    wait_for_total(TOTAL / 2)?;
     workers.0[2].kill()?;
-    println!("{dead} is killed during job {job} (kill -KILL)");
-    wait_until_down(dead)?;
-    println!("{dead} is down after {} ms", killed.elapsed().as_millis());
-    println!("job {job} was repeated by {}", repeated_by(job)?);
-    jobs.wait_until(|jobs| (jobs.done.len() == 20).then_some(())).wait()?;
-    println!("all 20 jobs have one valid result each");
+    println!("{dead} is killed (kill -KILL)");
+    wait_until_down(dead);
+    println!("the workers have counted {} of {TOTAL} records", wait_for_total(TOTAL)?);
     Ok(())
 }

@@ -205,6 +205,7 @@ pub use api::config::Config;
 pub use api::entry::Entry;
 pub use api::error::{BoxError, CloseError, Error, RequestError};
 pub use api::event::Event;
+pub use api::faults::FaultInjector;
 pub use api::health::Health;
 pub use api::metrics::{Metric, MetricValue, prometheus};
 pub use api::recorder::Histogram;
@@ -284,8 +285,8 @@ pub mod bindings {
 /// | Which settings are there, and which timeouts do I need? | [`configuration`](guide::configuration) |
 /// | How do I add, remove or replace a node? | [`membership`](guide::membership) |
 /// | How do I protect the communication between the nodes? | [`security`](guide::security) |
-/// | How do I find out which nodes are up? | [`failure_detector`](guide::failure_detector) |
-/// | How do I test my state machine? | [`testing`](guide::testing) |
+/// | How do I find out which nodes are up? How do I divide work among them? | [`failure_detector`](guide::failure_detector) |
+/// | How do I test my state machine, and failures? | [`testing`](guide::testing) |
 /// | How do I monitor, back up, recover and upgrade a cluster? | [`operations`](guide::operations) |
 /// | Why does a node not start, or not work? | [`troubleshooting`](guide::troubleshooting) |
 /// | How fast is a cluster, and which resources does a node need? | [`performance`](guide::performance) |

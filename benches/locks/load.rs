@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{hint, thread};
 
+use futures_util::future::try_join_all;
 use kontiki::BoxError;
 use kontiki::shared::SharedClient;
 
@@ -56,14 +57,12 @@ pub fn expiring_keys(shared: &SharedClient, time: Duration) -> Result<(), BoxErr
 /// Holds this number of keys, and drops all guards at once.
 pub fn dropped_guards(shared: &SharedClient, count: usize) -> Result<(), BoxError> {
     let (map, mut guards) = (shared.map::<u8>("held"), Vec::new());
-    thread::scope(|scope| {
-        let hold =
-            |first| (first..count).step_by(100).map(|key| map.hold(&key.to_string(), &1).wait());
-        let threads =
-            Vec::from_iter((0..100).map(|first| scope.spawn(move || Vec::from_iter(hold(first)))));
-        threads.into_iter().for_each(|thread| guards.extend(thread.join().expect("no panic")));
-    });
-    drop(guards.into_iter().collect::<Result<Vec<_>, _>>()?);
+    // Further threads would be a further load.
+    for first in (0..count).step_by(100) {
+        let holds = (first..count.min(first + 100)).map(|key| map.hold(&key.to_string(), &1));
+        guards.extend(kontiki::block_on(try_join_all(holds))??);
+    }
+    drop(guards);
     while map.len().wait()? > 0 {
         thread::sleep(Duration::from_millis(100));
     }

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use kontiki::shared::Shared;
-use kontiki::{Client, Config, Entry, Liveness, RaftNode, Replicated, Request};
+use kontiki::shared::{Shared, SharedClient};
+use kontiki::{Client, Config, RaftNode, Replicated, Request};
 use serde_json::{Value, json};
 
-use crate::failure_detector::{JobCommand, Jobs, join, random_name};
+use crate::failure_detector::{RECORDS, TOTAL, consume, join, random_name};
 use crate::scheduler::{is_due, run_jobs};
 
 #[path = "../failure_detector.rs"]
@@ -128,25 +128,32 @@ fn jobs_run_once_per_period_if_the_clock_is_set_back() {
 
 /// Found by a review: the worker received the job again, but could not report it with the same id.
 #[test]
-fn a_job_that_is_added_again_runs_once() {
-    let mut jobs = Jobs::default();
-    jobs.on_liveness_change("a", Liveness::new(true, 1));
-    let entry = Entry::new(2, 1, &()).expect("a valid entry");
-    let mut apply = |command| jobs.apply(command, &entry).expect("the node continues");
-    let take = || JobCommand::Take { worker: "a".to_string(), up_since: 1 };
-    apply(JobCommand::Add(vec![7]));
-    assert_eq!(apply(take()), Some(7));
-    apply(JobCommand::Add(vec![7]));
-    apply(JobCommand::Finish { job: 7, worker: "a".to_string(), up_since: 1 });
-    apply(JobCommand::Add(vec![7]));
-    assert_eq!(apply(take()), None);
+fn each_record_is_counted_once_although_a_node_crashes() {
+    let config = Config::local(["a", "b", "c"]).expect("free ports");
+    let config = config.state_machine(|_| Shared::default());
+    let nodes = ["a", "b", "c"].map(|name| RaftNode::new(&config, name).expect("a new node"));
+    for node in &nodes {
+        node.start().expect("the node starts");
+        let shared = SharedClient::new(node);
+        thread::spawn(move || consume(&shared));
+    }
+    let total = SharedClient::new(&nodes[0]).counter("total");
+    let at_least =
+        |least| until_some("records", || total.get().wait().ok().filter(|it| *it >= least));
+    at_least(TOTAL / 4);
+    config.faults().crash("c").expect("a known node");
+    at_least(TOTAL);
+    let offsets = SharedClient::new(&nodes[0]).map::<u32>("offsets").changes_since(0).wait();
+    assert!(offsets.expect("a read").changed.values().all(|it| it.value == RECORDS));
+    assert_eq!(at_least(TOTAL), TOTAL);
+    nodes.iter().for_each(RaftNode::stop);
 }
 
 #[test]
 fn workers_with_random_names_join_with_their_tags() {
     let config = Config::local(["a"]).expect("a free port");
     let config = config.with(json!({"accept_joins": true})).expect("a valid key");
-    let voter = RaftNode::new(config.clone().state_machine(|_| Jobs::default()), "a");
+    let voter = RaftNode::new(config.clone().state_machine(|_| Shared::default()), "a");
     let voter = voter.expect("a new node");
     voter.start().expect("the node starts");
     let names = [(); 2].map(|()| random_name());
@@ -157,8 +164,13 @@ fn workers_with_random_names_join_with_their_tags() {
     let await_tags_of = |names: &[String]| {
         let pids = names.iter().map(|name| (name.clone(), std::process::id().to_string()));
         let expected = BTreeMap::from_iter(pids);
-        let pids = || Client::<Jobs>::new(&voter).local(|jobs| jobs.pids.clone()).wait().ok();
-        until_some(&format!("the tags of {names:?}"), || pids().filter(|it| it.0 == expected));
+        until_some(&format!("the tags of {names:?}"), || {
+            let members = voter.check_committed_entry().members;
+            let pids = members
+                .iter()
+                .filter_map(|it| Some((it.name.clone(), it.tags.get("pid")?.clone())));
+            (BTreeMap::from_iter(pids) == expected).then_some(())
+        });
     };
     await_tags_of(&names);
     workers[1].stop();

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from .claims import Terms
 from .client import Client, ClientOf
-from .config import Config, Event, Events
+from .config import Config, Event, Events, FaultInjector
 from .counters import Counter
 from .endless import Endless
 from .errors import (
@@ -33,6 +33,7 @@ from .pending import Pending
 from .queues import Job, Queue, SetAsideJob
 from .replicated import Replicated, command, query
 from .request import Reply, Request
+from .shards import Shard, Shards
 from .shared import LockDelay, SharedClient, Structure
 from .status import Entry, Member, Status
 from .transaction import Committed, Transaction
@@ -54,6 +55,7 @@ __all__ = [
     "Event",
     "Events",
     "Fatal",
+    "FaultInjector",
     "Forked",
     "Guard",
     "HeldKey",
@@ -75,6 +77,8 @@ __all__ = [
     "RequestError",
     "SetAsideJob",
     "Shared",
+    "Shard",
+    "Shards",
     "SharedClient",
     "Status",
     "Structure",

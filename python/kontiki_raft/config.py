@@ -60,6 +60,31 @@ class Events:
                 raise StopIteration
 
 
+class FaultInjector:
+    """Crashes nodes of this program and cuts their links, for tests."""
+
+    def __init__(self, faults: _native.Faults) -> None:
+        self._faults = faults
+
+    def crash(self, name: str) -> None:
+        """Ends a node like a kill of its process. `start` lets it continue with its log."""
+        self._faults.crash(name)
+
+    def cut(self, one: str, other: str, *, both_ways: bool = True) -> None:
+        """Drops the datagrams between two nodes, or only those from the first one."""
+        self._faults.cut_one_way(one, other)
+        if both_ways:
+            self._faults.cut_one_way(other, one)
+
+    def isolate(self, name: str) -> None:
+        """Drops all datagrams between a node and all other nodes and remote clients."""
+        self._faults.isolate(name)
+
+    def heal(self) -> None:
+        """Restores all links."""
+        self._faults.heal()
+
+
 class Config:
     """A config from a file or a dict. Its methods return changed copies.
 
@@ -107,6 +132,10 @@ class Config:
         The iteration ends when there has been no event for `timeout` seconds.
         """
         return Events(self._config.events(), timeout)
+
+    def faults(self) -> FaultInjector:
+        """Returns the faults for the nodes with this config or a copy of it."""
+        return FaultInjector(self._config.faults())
 
 
 def _encode(keys: Mapping[str, Any]) -> str:

@@ -22,7 +22,7 @@ class Job(_Claim, Generic[V]):
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
         self.value: V = json.loads(claim.job)
-        self.attempt: int = claim.attempt
+        self.attempt: int = claim.number
 
     def done(self) -> Pending[None]:
         return self._finish()

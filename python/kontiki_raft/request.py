@@ -71,6 +71,21 @@ class Request:
     def compare_states() -> "Request":
         return Request("compare_states")
 
+    @staticmethod
+    def until_up() -> "Request":
+        """Waits until this node has a fencing token, which is the value of the reply."""
+        return Request("until_up")
+
+    @staticmethod
+    def until_down(token: int) -> "Request":
+        """Waits until the cluster may have marked this node down, which ends this token."""
+        return Request("until_down", encode(token, "token"))
+
+    @staticmethod
+    def until_ended() -> "Request":
+        """Waits until this node fails or stops, and raises the reason."""
+        return Request("until_ended")
+
     def id(self, request_id: str) -> "Request":
         """Gives a command an id. It is then applied once, even if it is sent again."""
         return replace(self, _id=request_id)

@@ -13,6 +13,7 @@ from .maps import Map
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
 from .queues import Queue
+from .shards import Shards
 from .transaction import Transaction
 
 
@@ -98,6 +99,10 @@ class SharedClient:
         """While this object owns the lock, others read `publish` as the `value` of its owner."""
         published = None if publish is None else encode_stored(publish, "publish")
         return Lock(self._client, name, published)
+
+    def shards(self, name: str, count: int) -> Shards:
+        """Takes part in work with `count` parts. Call it once in each process."""
+        return Shards(self._client, name, count)
 
     def transaction(self) -> Transaction:
         return Transaction(self._client)

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use kontiki::shared::{HeldKey, Job, LockGuard, Loss, Transaction};
+use kontiki::shared::{HeldKey, Job, LockGuard, Loss, Shard, Transaction};
 use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
@@ -16,6 +16,7 @@ pub enum Held {
     Lock(LockGuard),
     Job(Job<Stored>),
     Key(HeldKey),
+    Shard(Shard),
 }
 
 impl Held {
@@ -24,6 +25,7 @@ impl Held {
             Held::Lock(guard) => guard.loss(),
             Held::Job(job) => job.loss(),
             Held::Key(key) => key.loss(),
+            Held::Shard(shard) => shard.loss(),
         }
     }
 }
@@ -39,8 +41,9 @@ pub struct Claim {
     /// The job as JSON text.
     #[pyo3(get)]
     job: String,
+    /// The attempt of a job, or the number of a shard.
     #[pyo3(get)]
-    attempt: u32,
+    number: u32,
     state: Arc<Local<Mutex<State>>>,
     /// The loss at the time when the program has ended the claim.
     last_loss: Arc<OnceLock<Loss>>,
@@ -54,13 +57,14 @@ fn has_ended() -> Failure {
 
 impl Claim {
     pub fn output(held: Held, client: KeepOpen) -> Output {
-        let (token, job, attempt) = match &held {
+        let (token, job, number) = match &held {
             Held::Lock(guard) => (guard.token(), String::new(), 0),
             Held::Job(job) => (job.token(), job.get().to_string(), job.attempt()),
             Held::Key(key) => (key.token(), String::new(), 0),
+            Held::Shard(shard) => (shard.token(), String::new(), shard.number()),
         };
         let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
-        Output::Claim(Claim { token, job, attempt, state, last_loss: Arc::default() })
+        Output::Claim(Claim { token, job, number, state, last_loss: Arc::default() })
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>, Failure> {
@@ -81,6 +85,7 @@ impl Claim {
             Held::Job(job) => transaction.if_held(job),
             Held::Lock(guard) => transaction.if_held(guard),
             Held::Key(key) => transaction.if_held(key),
+            Held::Shard(shard) => transaction.if_held(shard),
         })
     }
 }
@@ -92,6 +97,7 @@ impl Claim {
             Some((Held::Lock(guard), client)) => call(client, guard.lost(), text),
             Some((Held::Job(job), client)) => call(client, job.lost(), text),
             Some((Held::Key(key), client)) => call(client, key.lost(), text),
+            Some((Held::Shard(shard), client)) => call(client, shard.lost(), text),
             None => Call::new(async { Ok(text(())) }),
         })
     }
@@ -102,6 +108,7 @@ impl Claim {
             (Held::Lock(guard), client) => call(&client, guard.release(), text),
             (Held::Job(job), client) => call(&client, job.done(), text),
             (Held::Key(key), client) => call(&client, key.release(), text),
+            (Held::Shard(shard), client) => call(&client, shard.release(), text),
         })
     }
 
@@ -114,6 +121,17 @@ impl Claim {
     fn put_back(&self) -> Result<Call, Failure> {
         let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
         Ok(call(&client, job.put_back(), text))
+    }
+
+    fn is_wanted_back(&self) -> Result<bool, Failure> {
+        Ok(!matches!(&*self.state()?, Some((Held::Shard(it), _)) if !it.is_wanted_back()))
+    }
+
+    fn wanted_back(&self) -> Result<Call, Failure> {
+        Ok(match &*self.state()? {
+            Some((Held::Shard(shard), client)) => call(client, shard.wanted_back(), text),
+            _ => Call::new(async { Ok(text(())) }),
+        })
     }
 
     fn is_held(&self) -> Result<bool, Failure> {
@@ -129,6 +147,7 @@ impl Claim {
     fn time_left(&self) -> Result<f64, Failure> {
         Ok(match &*self.state()? {
             Some((Held::Lock(guard), _)) => guard.time_left().as_secs_f64(),
+            Some((Held::Shard(shard), _)) => shard.time_left().as_secs_f64(),
             _ => 0.0,
         })
     }

@@ -53,6 +53,32 @@ impl Config {
     fn events(&self) -> Events {
         Events(self.0.events())
     }
+
+    fn faults(&self) -> Faults {
+        Faults(self.0.faults().clone())
+    }
+}
+
+#[pyclass(frozen)]
+pub struct Faults(kontiki::FaultInjector);
+
+#[pymethods]
+impl Faults {
+    fn crash(&self, py: Python<'_>, name: &str) -> Result<(), Failure> {
+        Ok(py.detach(|| self.0.crash(name))?)
+    }
+
+    fn cut_one_way(&self, sender: &str, recipient: &str) -> Result<(), Failure> {
+        Ok(self.0.cut_one_way(sender, recipient)?)
+    }
+
+    fn isolate(&self, name: &str) -> Result<(), Failure> {
+        Ok(self.0.isolate(name)?)
+    }
+
+    fn heal(&self) {
+        self.0.heal();
+    }
 }
 
 #[pyclass(frozen)]

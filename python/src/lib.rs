@@ -28,7 +28,7 @@ mod _native {
     #[pymodule_export]
     use crate::claim::Claim;
     #[pymodule_export]
-    use crate::config::{Config, Events};
+    use crate::config::{Config, Events, Faults};
     #[pymodule_export]
     use crate::exit::{begin_exit, exit_if_writes_failed};
     #[pymodule_export]
@@ -42,7 +42,7 @@ mod _native {
     #[pymodule_export]
     use crate::remote::{Remote, close_remotes};
     #[pymodule_export]
-    use crate::structures::Structures;
+    use crate::structures::{Shards, Structures};
 
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {

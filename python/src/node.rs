@@ -45,6 +45,9 @@ impl Request {
             "remove_member" => Built::remove_member(text),
             "transfer_leadership" => Built::transfer_leadership(text),
             "compare_states" => Built::compare_states(),
+            "until_up" => Built::until_up(),
+            "until_down" => Built::until_down(serde_json::from_str(&text)?),
+            "until_ended" => Built::until_ended(),
             _ => return Err(Failure::new("invalid", format!("unknown kind of request: {kind}"))),
         };
         if let Some(id) = id {

@@ -99,16 +99,31 @@ impl Structures {
     fn json<T: Serialize + Send + 'static>(&self, operation: Operation<T>) -> Sent {
         Ok(call(&self.keep_open, operation, text))
     }
+}
 
-    /// Only the first poll calls `start`, because Python has its own warning for a call without a wait.
-    fn claim<T: Send + 'static>(
-        &self,
-        start: impl FnOnce() -> Operation<T> + Send + 'static,
-        held: fn(T) -> Option<Held>,
-    ) -> Sent {
-        let client = self.keep_open.clone();
-        let output = move |it| held(it).map_or(text(()), |held| Claim::output(held, client));
-        Ok(Call::new(async move { Ok(output(start().await?)) }).keeping(&self.keep_open))
+/// Only the first poll calls `start`, because Python has its own warning for a call without a wait.
+fn claim<T: Send + 'static>(
+    keep_open: &KeepOpen,
+    start: impl FnOnce() -> Operation<T> + Send + 'static,
+    held: fn(T) -> Option<Held>,
+) -> Sent {
+    let client = keep_open.clone();
+    let output = move |it| held(it).map_or(text(()), |held| Claim::output(held, client));
+    Ok(Call::new(async move { Ok(output(start().await?)) }).keeping(keep_open))
+}
+
+#[pyclass(frozen)]
+pub struct Shards(Local<kontiki::shared::Shards>, KeepOpen);
+
+#[pymethods]
+impl Shards {
+    fn acquire(&self) -> Sent {
+        let shards = self.0.get()?.clone();
+        claim(&self.1, move || shards.acquire(), |shard| Some(Held::Shard(shard)))
+    }
+
+    fn leave(&self) -> Result<(), Failure> {
+        self.0.get().map(|shards| shards.leave())
     }
 }
 
@@ -210,12 +225,12 @@ impl Structures {
 
     fn hold(&self, name: &str, key: &str, json: &str) -> Sent {
         let (map, key, value) = (self.map(name, None)?, key.to_string(), value(json)?);
-        self.claim(move || map.hold(&key, &value), |key| Some(Held::Key(key)))
+        claim(&self.keep_open, move || map.hold(&key, &value), |key| Some(Held::Key(key)))
     }
 
     fn try_hold(&self, name: &str, key: &str, json: &str) -> Sent {
         let (map, key, value) = (self.map(name, None)?, key.to_string(), value(json)?);
-        self.claim(move || map.try_hold(&key, &value), |key| key.map(Held::Key))
+        claim(&self.keep_open, move || map.try_hold(&key, &value), |key| key.map(Held::Key))
     }
 
     fn count_keys(&self, name: &str, prefix: &str) -> Sent {
@@ -259,7 +274,7 @@ impl Structures {
     fn take(&self, name: &str, attempts: Option<u32>) -> Sent {
         let queue = self.client()?.queue(name);
         let queue = attempts.map_or_else(|| queue.clone(), |limit| queue.attempts(limit));
-        self.claim(move || queue.take(), |job| Some(Held::Job(job)))
+        claim(&self.keep_open, move || queue.take(), |job| Some(Held::Job(job)))
     }
 
     fn set_aside(&self, name: &str) -> Sent {
@@ -278,12 +293,16 @@ impl Structures {
 
     fn acquire(&self, name: &str, published: Option<&str>) -> Sent {
         let lock = self.lock(name, published)?;
-        self.claim(move || lock.acquire(), |guard| Some(Held::Lock(guard)))
+        claim(&self.keep_open, move || lock.acquire(), |guard| Some(Held::Lock(guard)))
     }
 
     fn try_acquire(&self, name: &str, published: Option<&str>) -> Sent {
         let lock = self.lock(name, published)?;
-        self.claim(move || lock.try_acquire(), |guard| guard.map(Held::Lock))
+        claim(&self.keep_open, move || lock.try_acquire(), |guard| guard.map(Held::Lock))
+    }
+
+    fn shards(&self, name: &str, count: u32) -> Result<Shards, Failure> {
+        Ok(Shards(Local::new(self.client()?.shards(name, count)), self.keep_open.clone()))
     }
 
     fn owner(&self, name: &str) -> Sent {

@@ -4,7 +4,7 @@
 //!   snapshot   MARK | 8 length of the extension's state | its state | the program's state
 //! ```
 
-use std::any::{Any, type_name};
+use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::io::Read;
@@ -101,6 +101,7 @@ impl<M: Replicated, E: Extension> Combined<M, E> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
     fn apply(&mut self, entry: &Entry) -> Value {
         self.receiver_of_command(entry).apply(entry)
@@ -118,6 +119,19 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
             true => extension(bytes, is_exact),
             false => main(bytes, is_exact),
         }))
+    }
+
+    fn machine_type(&self, _: Internal) -> (TypeId, &'static str) {
+        (TypeId::of::<Self>(), type_name::<Self>())
+    }
+
+    /// Neither part has its own storage (`check_storage`).
+    fn applied(&self) -> u64 {
+        0
+    }
+
+    fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
+        Ok(false)
     }
 
     fn parts(&self, _: Internal) -> Vec<&dyn Any> {

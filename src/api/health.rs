@@ -88,6 +88,13 @@ pub enum Health {
         /// Names of the nodes of the other cluster.
         others: Vec<String>,
     },
+    /// The node works, but was marked down after a failure. So it has no fencing token, and gets no lock
+    /// without a lease. See [`guide::failure_detector`](crate::guide::failure_detector#when-is-a-member-marked-down).
+    #[non_exhaustive]
+    MarkedDown {
+        /// Time for which it must answer the leader until it is up again, in milliseconds.
+        wait_ms: u64,
+    },
     /// The node was removed from its cluster.
     Removed,
     /// The node has failed, and does not recover on its own.
@@ -103,14 +110,20 @@ impl Status {
     /// connected to a majority, and has heard from all voters that are up. When you restart nodes one
     /// after the other, wait for this before you stop the next one. A
     /// [failed snapshot](Health::SnapshotFailed) does not count, because the upgrade may be its remedy.
+    /// A learner only has to be up to date.
     ///
-    /// The node may still be marked down, for `failure_timeout_ms` or longer. If your program assigns
-    /// work to the members that are up, also wait for [`MemberStatus::is_up`].
+    /// The node may still be [marked down](Health::MarkedDown). If your program assigns work to the members
+    /// that are up, also wait for [`MemberStatus::is_up`].
     pub fn has_rejoined(&self) -> bool {
         let mut expected = self.members.iter().filter(|member| member.is_voter() && member.is_up());
-        self.is_voter()
-            && matches!(self.health(), Health::Ready | Health::SnapshotFailed { .. })
-            && expected.all(|member| member.heard_ago.is_some())
+        let is_learner = |member: &MemberStatus| {
+            member.node_id == Some(self.node_id) && member.role == MemberRole::Learner
+        };
+        matches!(
+            self.health(),
+            Health::Ready | Health::SnapshotFailed { .. } | Health::MarkedDown { .. }
+        ) && (self.is_voter() && expected.all(|member| member.heard_ago.is_some())
+            || self.members.iter().any(is_learner))
     }
 
     /// Returns whether the node can do its work, and otherwise why not.
@@ -226,9 +239,10 @@ impl Health {
         if is_busy && status.pending_requests > 0 {
             return Health::Busy;
         }
-        match &status.details.snapshot_failure {
-            Some(reason) => Health::SnapshotFailed { reason: reason.clone() },
-            None => Health::Ready,
+        match (&status.details.snapshot_failure, status.details.probation_ms) {
+            (Some(reason), _) => Health::SnapshotFailed { reason: reason.clone() },
+            (None, Some(wait_ms)) => Health::MarkedDown { wait_ms },
+            (None, None) => Health::Ready,
         }
     }
 }
@@ -268,6 +282,9 @@ impl fmt::Display for Health {
             Health::SnapshotFailed { reason } => write!(f, "snapshot failed: {reason}"),
             Health::Split { others } => {
                 write!(f, "split: another cluster contains {}", others.join(", "))
+            }
+            Health::MarkedDown { wait_ms } => {
+                write!(f, "marked down after a failure, until it has answered for {wait_ms} ms")
             }
             Health::Removed => f.write_str("removed from the cluster"),
             Health::Failed { reason } => write!(f, "failed: {reason}"),

@@ -9,6 +9,7 @@
 //!   `inner_ticks` lets a wrapped one request ticks.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` and `json_fields` write statuses and errors as JSON.
+//! - `faults` lets the tests of a program crash nodes and cut links.
 
 pub mod client;
 pub mod combined;
@@ -16,6 +17,7 @@ pub mod config;
 pub mod entry;
 pub mod error;
 pub mod event;
+pub mod faults;
 pub mod health;
 pub mod inner_ticks;
 mod json;

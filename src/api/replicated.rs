@@ -4,6 +4,7 @@
 //! Every `Replicated` type is a `StateMachine`. The rest of the library uses only `StateMachine`,
 //! except for `runtime::typed_client`.
 
+use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Read;
@@ -484,6 +485,7 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
 /// Untyped clients can use typed state machines, too: commands and replies are JSON, and
 /// [`Replicated::on_query`] answers their queries, by default with the whole state. If a reply cannot
 /// be encoded, they receive `{"error": reason}`.
+#[deny(clippy::missing_trait_methods)]
 impl<M: Replicated> StateMachine for M {
     fn apply(&mut self, entry: &Entry) -> Value {
         match self.apply_entry(entry, Internal(())) {
@@ -500,6 +502,14 @@ impl<M: Replicated> StateMachine for M {
             }
             Err(error) => panic!("{error:#}"),
         }
+    }
+
+    fn machine_type(&self, _: Internal) -> (TypeId, &'static str) {
+        (TypeId::of::<M>(), type_name::<M>())
+    }
+
+    fn parts(&self, _: Internal) -> Vec<&dyn Any> {
+        Vec::new()
     }
 
     fn command_check(&self, _: Internal) -> Option<CommandCheck> {

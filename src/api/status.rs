@@ -70,7 +70,10 @@ pub struct Status {
     /// in the network.
     pub quorum_ago: Option<Duration>,
     /// Index of the log entry that marked this node as up after its current start. `None` if there
-    /// is no such entry yet, if the node has been marked down since, or if it is stopping.
+    /// is no such entry yet, if the node is stopping, or if the cluster may have marked it down: the
+    /// leader has not confirmed the token for `failure_timeout_ms`. After an election, the same token can
+    /// return. [`Request::until_up`](crate::Request::until_up) and
+    /// [`until_down`](crate::Request::until_down) wait for these changes.
     ///
     /// Each assignment of work to this node must contain this fencing token, and the node returns
     /// the token from the assignment with the result. Do not read it when the work is finished: if
@@ -145,6 +148,11 @@ pub(crate) struct StatusDetails {
     /// Whether the node sees another cluster, even if it still serves. Only for `Pong::is_split`.
     #[serde(skip)]
     pub(crate) sees_split: bool,
+    /// Time for which the node must answer after a failure until it is up again, in milliseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) probation_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) version_blockers: Vec<String>,
     /// Heartbeat interval of the leader, or of this node if that is longer.
     #[serde(rename = "heartbeat_seconds", with = "heartbeat")]
     pub(crate) heartbeat: Duration,
@@ -189,6 +197,12 @@ impl Status {
     /// [comparison](crate::guide::state_machines#comparing-the-states). The log names them.
     pub fn different_states(&self) -> usize {
         self.details.different_states
+    }
+
+    /// Returns the members that keep the [program version](Status::program_version) or the feature level
+    /// below that of this node, because they are older or do not answer. Only the leader knows them.
+    pub fn version_blockers(&self) -> &[String] {
+        &self.details.version_blockers
     }
 
     /// Returns whether this node is a voter, according to the committed configuration.

@@ -262,7 +262,8 @@ impl Bootstrap {
             return;
         }
         let failure = Failure::UnsupportedVersions { cluster, own };
-        let is_inside = |peer: &Peer| peer.verified.is_some() && peer.cluster == members.cluster;
+        let is_inside =
+            |peer: &Peer| peer.verified.is_some() && peer.profile.cluster == members.cluster;
         let mut voters = cx.peers.peers().iter().filter(|peer| peer.node.voter).peekable();
         if voters.peek().is_some() && voters.all(is_inside) {
             cx.fail(failure);
@@ -397,7 +398,7 @@ pub fn join_cluster(cx: &mut Context, Join { cluster, record }: Join) {
 /// bootstrap, sends the current membership.
 pub fn send_bootstrap_record(cx: &mut Context, position: usize) {
     let peer = &cx.peers.peers()[position];
-    let Some(instance) = peer.verified.filter(|_| peer.is_uninitialized) else { return };
+    let Some(instance) = peer.verified.filter(|_| peer.profile.is_uninitialized) else { return };
     let has_vote = |members: &&Membership| members.is_voter(instance.node_id);
     let record = bootstrap_record(cx).filter(has_vote).map(|record| (true, record));
     let current = cx.members().filter(has_vote).map(|members| (false, members));
@@ -478,7 +479,7 @@ fn missing_lost_voters(cx: &Context) -> Vec<String> {
     let others = voters.filter(|voter| voter.name != cx.config.own.name);
     let has_lost_log = |name: &str| {
         let peer = cx.peers.by_name(name);
-        peer.is_some_and(|peer| peer.verified.is_some() && peer.is_uninitialized)
+        peer.is_some_and(|peer| peer.verified.is_some() && peer.profile.is_uninitialized)
     };
     others.filter(|voter| !has_lost_log(&voter.name)).map(|voter| voter.name.clone()).collect()
 }
@@ -509,7 +510,7 @@ fn status_of_peers(
     settings: Settings,
     now: Time,
 ) -> BootstrapStatus {
-    let initialized = peers.names(|peer| peer.verified.is_some() && !peer.is_uninitialized);
+    let initialized = peers.names(|peer| peer.verified.is_some() && !peer.profile.is_uninitialized);
     if !initialized.is_empty() {
         return BootstrapStatus::Remembered(initialized);
     }
@@ -518,10 +519,12 @@ fn status_of_peers(
     let extra_us = if own.voter { 0 } else { peers.min_learner_interval_us() };
     let max_age_us = ANSWER_MAX_AGE_US + extra_us;
     let is_ready = |peer: &Peer| {
-        peer.verified.is_some() && peer.answered_at.is_some_and(|at| now.since(at) <= max_age_us)
+        peer.verified.is_some()
+            && peer.contact.answered_at.is_some_and(|at| now.since(at) <= max_age_us)
     };
-    let differ = peers
-        .names(|peer| peer.node.voter && is_ready(peer) && peer.voters_in_file != voters_in_file);
+    let differ = peers.names(|peer| {
+        peer.node.voter && is_ready(peer) && peer.profile.voters_in_file != voters_in_file
+    });
     if !differ.is_empty() {
         return BootstrapStatus::FilesDiffer(differ);
     }
@@ -539,8 +542,9 @@ fn status_of_peers(
     // later waits longer. By then it notices that the others have a cluster.
     let earlier = missing.iter().filter(|name| **name < own.name).count() as u64;
     let timeout_us = MISSING_VOTER_TIMEOUT_US + earlier * MISSING_VOTER_STEP_US;
-    let is_long_silent =
-        |peer: &Peer| now.since(peer.name_used_at.unwrap_or(peers.started_at())) >= timeout_us;
+    let is_long_silent = |peer: &Peer| {
+        now.since(peer.contact.name_used_at.unwrap_or(peers.started_at())) >= timeout_us
+    };
     let enough = missing.is_empty()
         || settings.bootstrap_by_majority
             && present * 2 > file_voters
@@ -551,12 +555,13 @@ fn status_of_peers(
     if own.voter && settings.forbids_bootstrap {
         return BootstrapStatus::Forbidden(Vec::new());
     }
-    let forbid = peers.names(|peer| peer.node.voter && is_ready(peer) && peer.forbids_bootstrap);
+    let forbid =
+        peers.names(|peer| peer.node.voter && is_ready(peer) && peer.profile.forbids_bootstrap);
     if !forbid.is_empty() {
         return BootstrapStatus::Forbidden(forbid);
     }
     let differ = peers.names(|peer| {
-        let machines = peer.has_machine.zip(settings.has_machine);
+        let machines = peer.profile.has_machine.zip(settings.has_machine);
         peer.node.voter && is_ready(peer) && machines.is_some_and(|(theirs, own)| theirs != own)
     });
     if own.voter && !differ.is_empty() {
@@ -571,7 +576,7 @@ fn status_of_peers(
         Some(first) if first == own.name => {
             let unsure = unsure(peers, is_ready);
             let has_answered_again =
-                |peer: &Peer| peers.round() != 0 && peer.answered_seq >= peers.round();
+                |peer: &Peer| peers.round() != 0 && peer.contact.answered_seq >= peers.round();
             if !unsure.is_empty() {
                 BootstrapStatus::Unsure(unsure)
             } else if missing.is_empty()
@@ -593,8 +598,8 @@ fn unsure(peers: &PeerTable, is_ready: impl Fn(&Peer) -> bool) -> Vec<String> {
     let voters = || peers.peers().iter().filter(|peer| peer.node.voter && is_ready(peer));
     peers.names(|peer| {
         let others = voters().filter(|other| other.node.name != peer.node.name);
-        let last_verified = others.map(|other| other.verified_seq).max().unwrap_or(0);
-        peer.node.voter && is_ready(peer) && peer.answered_seq < last_verified
+        let last_verified = others.map(|other| other.contact.verified_seq).max().unwrap_or(0);
+        peer.node.voter && is_ready(peer) && peer.contact.answered_seq < last_verified
     })
 }
 
@@ -612,7 +617,7 @@ fn prospect_of_record(
     for member in record.voters() {
         let Some(named) = member.node_id.filter(|named| *named != own) else { continue };
         let peer = peers.by_name(&member.name);
-        let verified = peer.and_then(|peer| Some((peer.verified?.node_id, peer.cluster)));
+        let verified = peer.and_then(|peer| Some((peer.verified?.node_id, peer.profile.cluster)));
         let (is_gone, is_elsewhere) = verified.map_or((false, false), |(verified, cluster)| {
             (verified != named, cluster.0 != 0 && cluster != record.cluster)
         });
@@ -658,7 +663,7 @@ fn bootstrap_members(
         node_id: Some(node_id),
         role: MemberRole::Voter,
     };
-    let file = || peers.peers().iter().filter(|peer| peer.file_address.is_some());
+    let file = || peers.peers().iter().filter(|peer| peer.location.in_file.is_some());
     let voters = file().filter(|peer| peer.node.voter).map(voter);
     let learners = file().filter(|peer| !peer.node.voter).map(learner);
     voters.chain(learners).chain([me]).collect()

@@ -31,6 +31,8 @@ pub struct ClusterConfig {
     /// Time without contact after which a member is declared down, in microseconds. `None` disables
     /// the failure detector.
     pub failure_timeout_us: Option<u64>,
+    /// Whether the system reports datagrams that meet a closed port.
+    pub sees_closed_ports: bool,
     /// Whether a majority of the voters may bootstrap the cluster.
     pub bootstrap_by_majority: bool,
     /// Whether this node may be a voter at the bootstrap of a cluster.

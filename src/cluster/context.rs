@@ -19,6 +19,7 @@ use crate::types::role::Role;
 use super::config::ClusterConfig;
 use super::diagnostics::failure::Failure;
 use super::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
+use super::handover::Handover;
 use super::machines::Machines;
 use super::peers::settings::Settings;
 use super::peers::{PeerTable, fingerprint};
@@ -43,6 +44,7 @@ pub struct Context {
     pub failure: Option<Failure>,
     /// Set while this node asks to join (`joins`).
     pub application: Option<Application>,
+    pub handover: Handover,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -63,10 +65,18 @@ impl Context {
             peers.set_newer_log(NodeId(0), lost);
         }
         let voters_in_file = fingerprint(config.others.iter().chain([&config.own]));
-        let outbox = Outbox::default();
+        let (outbox, handover) = Default::default();
         let application = config.is_worker.then(Application::default);
-        let mut cx =
-            Context { config, voters_in_file, raft, peers, outbox, failure: None, application };
+        let mut cx = Context {
+            config,
+            voters_in_file,
+            raft,
+            peers,
+            outbox,
+            failure: None,
+            application,
+            handover,
+        };
         cx.update_peers();
         cx
     }
@@ -151,7 +161,7 @@ impl Context {
     /// Returns when this node last heard from a peer. Returns `None` if the node id of the peer is
     /// not verified.
     pub fn heard_at(&self, node_id: NodeId) -> Option<Time> {
-        self.peers.by_node_id(node_id).and_then(|peer| peer.heard_at)
+        self.peers.by_node_id(node_id).and_then(|peer| peer.contact.heard_at)
     }
 
     pub fn machines(&self) -> Machines<'_> {
@@ -212,7 +222,8 @@ impl Context {
     /// Sends a message when this write is complete. Returns false if the recipient is not verified.
     pub fn send_after(&mut self, write: WriteNumber, to: Recipient, message: Message) -> bool {
         let peer = self.peers.by_node_id(to.node_id());
-        let known = peer.and_then(|peer| Some((peer.verified?, peer.address?, peer.versions)));
+        let known =
+            peer.and_then(|peer| Some((peer.verified?, peer.address?, peer.profile.versions)));
         let Some((verified, address, versions)) = known else { return false };
         if matches!(to, Recipient::Instance(instance) if instance != verified) {
             return false;
@@ -227,7 +238,7 @@ impl Context {
     /// waits only until the cluster is durable, so a node that writes its vote stays reachable.
     pub fn send_to_address(&mut self, address: SocketAddr, to: NodeInstance, message: Message) {
         let peer = self.peers.by_node_id(to.node_id).filter(|peer| peer.verified == Some(to));
-        let version = self.config.versions.protocol_with(peer.map(|peer| peer.versions));
+        let version = self.config.versions.protocol_with(peer.map(|peer| peer.profile.versions));
         self.post((address, version), to, message, self.raft.writes().cluster_gate());
     }
 

@@ -16,6 +16,9 @@
 //! - *Down*: a majority has answered this round, but the suspected member has not done so within a
 //!   heartbeat interval. The leader proposes the liveness entry.
 //!
+//! A member whose port is closed is suspected at once, and has less time to answer the round
+//! (`closed_ports`).
+//!
 //! The silence of a member starts when the leader sent the last message that the member has
 //! answered, not when the reply arrived. So the leader never underestimates it.
 //!
@@ -45,9 +48,9 @@
 //! # Returning members
 //!
 //! A new member is up as soon as it replies. A member that is down is up again after it has been
-//! reachable for `failure_timeout`. If it goes down again soon, this time doubles, up to 32 times
-//! `failure_timeout`. When a member restarts, the leader immediately reports it as down, and later
-//! as up by the same rule.
+//! reachable for `failure_timeout`. If it fails again soon, this time doubles, up to 32 times
+//! `failure_timeout`. A planned stop resets it. When a member restarts, the leader immediately reports it
+//! as down, and then as up. Only after such repeated failures does the new instance have to wait.
 //!
 //! # Tags
 //!
@@ -69,12 +72,13 @@ use crate::raft::leader::Leader;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::{
-    LivenessChange, LivenessEntry, LivenessTable, LivenessTracker, LivenessUpdate, MAX_RELAPSES,
-    MemberLiveness, Tags,
+    LivenessChange, LivenessEntry, LivenessTable, LivenessTracker, LivenessUpdate, MemberLiveness,
+    Tags,
 };
 use crate::types::log_entry::Payload;
 use crate::types::membership::{Member, Membership};
 
+use super::closed_ports::short_wait_us;
 use super::context::{Context, Memberships};
 use super::diagnostics::trace::{TraceEvent, TraceLevel};
 use super::wire::message::Message;
@@ -283,6 +287,13 @@ impl Detector {
         }
     }
 
+    /// Lets the next tick assess the members.
+    pub fn assess_now(&mut self, now: Time) {
+        if let Some(detector) = self.leading.as_mut().filter(|it| it.timeout_us.is_some()) {
+            detector.assess_at = detector.assess_at.min(now);
+        }
+    }
+
     /// Records that the leader has handled its timeouts.
     pub fn on_leader_ticked(&mut self) {
         self.is_tick_due = self.leading.is_some();
@@ -299,7 +310,8 @@ impl Detector {
     }
 
     /// Assesses the members if this is due. Proposes nothing while the leader transfers its role.
-    pub fn tick(&mut self, cx: &mut Context, is_transferring: bool, now: Time) {
+    /// `ended` has the instances whose ports are closed.
+    pub fn tick(&mut self, cx: &mut Context, ended: &[NodeInstance], now: Time) {
         let (Some(leader), Some(members)) =
             (cx.raft.leader_state(), Memberships::of(&cx.raft).current())
         else {
@@ -317,6 +329,7 @@ impl Detector {
                 node_id,
                 boot_id: verified.map(|instance| instance.boot_id),
                 is_voter: member.is_voter(),
+                has_ended: verified.is_some_and(|instance| ended.contains(&instance)),
                 contact: contact(leader, node_id),
                 agreed: self.liveness.table.get(&member.name),
                 up_since: self.liveness.up_since(&member.name),
@@ -324,7 +337,7 @@ impl Detector {
         });
         let voters = members.voters().filter_map(|member| member.node_id);
         let commit_index = cx.raft.commit_index();
-        let may_propose = commit_index >= leader.term_start() && !is_transferring;
+        let may_propose = commit_index >= leader.term_start() && !cx.handover.pauses_changes();
         let view = ClusterView {
             members: followers.collect(),
             acked: voters.map(|voter| (voter, leader.acked_seq(voter))).collect(),
@@ -383,7 +396,12 @@ fn known_tags(cx: &Context, instance: NodeInstance) -> Option<&Tags> {
     if instance == cx.raft.me() {
         return Some(&cx.config.tags);
     }
-    cx.peers.by_node_id(instance.node_id).filter(|it| it.verified == Some(instance))?.tags.as_ref()
+    cx.peers
+        .by_node_id(instance.node_id)
+        .filter(|it| it.verified == Some(instance))?
+        .profile
+        .tags
+        .as_ref()
 }
 
 /// Adds the tags to an entry. Returns `None` if it has to wait for them.
@@ -420,7 +438,7 @@ pub fn announce_stop(cx: &mut Context) -> bool {
 pub fn expected_heartbeat_us(cx: &Context) -> u64 {
     let leader = cx.raft.leader().and_then(|leader| cx.peers.by_node_id(leader));
     let limit_us = cx.config.raft.election_timeout_us.0 / 2;
-    let of_leader_us = leader.map_or(0, |leader| leader.heartbeat_us.min(limit_us));
+    let of_leader_us = leader.map_or(0, |leader| leader.profile.heartbeat_us.min(limit_us));
     of_leader_us.max(cx.config.raft.heartbeat_us)
 }
 
@@ -523,6 +541,8 @@ struct MemberView<'a> {
     /// The boot id of its verified instance.
     pub boot_id: Option<BootId>,
     pub is_voter: bool,
+    /// Whether the port of its verified instance is closed.
+    pub has_ended: bool,
     /// Its last reply.
     pub contact: Contact,
     /// The agreed liveness of the member with this name. If the member was replaced and the
@@ -681,7 +701,12 @@ impl FailureDetector {
             view.may_propose || assessment.entries.is_empty(),
             "proposes too early: {assessment:?}"
         );
-        assert!(!is_suspended || assessment.suspected.is_empty(), "suspects while suspended");
+        let is_for_silence =
+            |it: &MemberView<'_>| !it.has_ended && assessment.suspected.contains(&it.node_id);
+        assert!(
+            !is_suspended || !view.members.iter().any(is_for_silence),
+            "suspects while suspended"
+        );
         self.awaiting_quorum = assessment.awaits_quorum;
         self.schedule_probes(&mut assessment, &mut next, now);
         self.assess_at = next.max(now.plus(1));
@@ -775,10 +800,10 @@ impl AssessmentInput<'_> {
         health: &mut MemberHealth,
         assessment: &mut Assessment,
     ) -> Option<Time> {
-        let MemberView { node_id, agreed, contact, .. } = *member;
+        let MemberView { node_id, agreed, contact, has_ended, .. } = *member;
         let silence_us = self.now.since(health.silent_since(contact));
         let has_answered = contact.seq > health.booted_at_seq && health.boot_id != BootId(0);
-        health.steady_since = match has_answered && silence_us < self.timeout_us {
+        health.steady_since = match has_answered && !has_ended && silence_us < self.timeout_us {
             true => health.steady_since.or(Some(self.now)),
             false => None,
         };
@@ -789,9 +814,10 @@ impl AssessmentInput<'_> {
             agreed.down_entry(member.up_since, self.timeout_us, self.now)
         });
         let down = (node_id, entry);
-        let stopped = (node_id, LivenessEntry { has_stopped: true, ..entry });
+        let restarted = LivenessEntry { has_stopped: true, ..entry };
         if is_stopping {
             let is_reported = agreed.is_some_and(|agreed| !agreed.up);
+            let stopped = (node_id, LivenessEntry { relapses: 0, ..restarted });
             assessment.entries.extend(Some(stopped).filter(|_| may_propose && !is_reported));
             return None;
         }
@@ -800,7 +826,7 @@ impl AssessmentInput<'_> {
         if agreed.is_some_and(|agreed| !agreed.up) || is_new {
             health.confirming_round = None;
             let relapses = agreed.map_or(0, |agreed| agreed.relapses);
-            let needed_us = agreed.map_or(0, |_| self.timeout_us << relapses.min(MAX_RELAPSES));
+            let needed_us = agreed.map_or(0, |it| it.probation_us(instance, self.timeout_us));
             // The time since its last reply does not count, because the member may have died.
             let is_steady = health.steady_since.is_some_and(|at| contact.at.since(at) >= needed_us);
             if may_propose && is_steady {
@@ -809,7 +835,7 @@ impl AssessmentInput<'_> {
             return None;
         }
         if has_answered && entry.instance.boot_id != health.boot_id {
-            assessment.entries.extend(Some(stopped).filter(|_| may_propose));
+            assessment.entries.extend(Some((node_id, restarted)).filter(|_| may_propose));
             return None;
         }
         let is_behind =
@@ -823,7 +849,10 @@ impl AssessmentInput<'_> {
         } else {
             Some(self.now.plus(self.overdue_after_us - silence_us))
         };
-        if silence_us < self.timeout_us || !is_behind || self.is_suspended || !may_propose {
+        let is_silent = silence_us >= self.timeout_us && is_behind && !self.is_suspended;
+        if !(is_silent || has_ended) || !may_propose {
+            // A reply may commit the first entry of this leader.
+            assessment.awaits_quorum |= has_ended && health.proposed.is_none();
             health.confirming_round = None;
             return next_at;
         }
@@ -834,7 +863,8 @@ impl AssessmentInput<'_> {
             }
             Some((seq, at)) => {
                 assessment.awaits_quorum = true;
-                let grace_ends_at = at.plus(self.grace_us);
+                let grace_us = if has_ended { short_wait_us(self.grace_us) } else { self.grace_us };
+                let grace_ends_at = at.plus(grace_us);
                 if self.now < grace_ends_at {
                     return Some(grace_ends_at);
                 }
@@ -867,6 +897,7 @@ mod tests {
             node_id: NodeId(2),
             boot_id: Some(BootId(5)),
             is_voter,
+            has_ended: false,
             contact: Contact { seq: 1, at: Time(0) },
             agreed: None,
             up_since: None,
@@ -914,6 +945,7 @@ mod tests {
                     node_id: instance.node_id,
                     boot_id: Some(instance.boot_id),
                     is_voter: true,
+                    has_ended: false,
                     contact: Contact { seq: seq.min(1), at: Time(0) },
                     agreed: None,
                     up_since: None,

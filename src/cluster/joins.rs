@@ -32,7 +32,7 @@ use crate::types::membership::{MAX_MEMBERS, Member, MemberRole, Membership};
 
 use super::context::Context;
 use super::detector::Detector;
-use super::diagnostics::failure::InputError;
+use super::diagnostics::failure::{Failure, InputError};
 use super::peers::former_members::notify_of_removal;
 use super::peers::handshake::new_hello;
 use super::wire::message::{Hello, JoinRefusal, Message};
@@ -60,8 +60,14 @@ pub struct Joins {
 
 /// The side of a worker.
 impl Joins {
-    /// Records the refusal in a `Hello` that has answered a challenge of this node.
-    pub fn on_refusal(&mut self, cx: &mut Context, from: &str, refusal: JoinRefusal) {
+    /// Records the refusal in a `Hello` that has answered a challenge of this node. The versions of a
+    /// cluster never decrease, so a worker that is too old fails.
+    pub fn on_refusal(&mut self, cx: &mut Context, hello: &Hello, refusal: JoinRefusal) {
+        let from = &hello.name;
+        if cx.config.is_worker && refusal == JoinRefusal::OldVersion {
+            let (theirs, own) = (hello.versions.highest(), cx.config.versions.highest());
+            return cx.fail(Failure::TooOldToJoin { member: from.clone(), theirs, own });
+        }
         if let Some(application) = &mut cx.application {
             application.refusal = Some(refusal);
         }
@@ -162,12 +168,14 @@ fn refusal(
     // A worker that has just replaced another one is still down. Two would replace each other.
     let answers = |it: &Member| it.node_id.is_some_and(|id| cx.raft.is_in_contact(id, now));
     let stays = |member: &Member| !is_down_worker(cx, liveness, member) || answers(member);
+    // The worker fails after this refusal, so an uncommitted version does not count.
+    let is_too_old = cx.committed_versions().is_some_and(|it| !hello.versions.support(it));
     Some(match () {
         _ if cx.is_foreign(cluster) || names.is_some_and(|(own, other)| own != other) => {
             JoinRefusal::OtherCluster
         }
         _ if !cx.config.accepts_joins => JoinRefusal::NotAccepted,
-        _ if !hello.versions.support(members.versions) => JoinRefusal::OldVersion,
+        _ if is_too_old => JoinRefusal::OldVersion,
         _ if has_name.is_some_and(stays) => JoinRefusal::NameTaken,
         _ if has_address.is_some_and(stays) => JoinRefusal::AddressTaken,
         _ if has_name.or(has_address).is_none() && members.members.len() >= MAX_MEMBERS => {
@@ -193,7 +201,7 @@ pub fn notify_removed_worker(cx: &mut Context, from: NodeInstance, hello: &Hello
         && cx
             .peers
             .by_node_id(from.node_id)
-            .is_some_and(|it| !it.is_uninitialized && !it.is_foreign);
+            .is_some_and(|it| !it.profile.is_uninitialized && !it.profile.is_foreign);
     // The latest membership is committed then.
     if is_outsider && cx.raft.may_change_members() {
         notify_of_removal(cx, from, cx.raft.confs().current_index());

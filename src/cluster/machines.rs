@@ -39,7 +39,7 @@ impl<'a> Machines<'a> {
 
     /// Returns whether only one of this node and the peer has a state machine.
     pub fn differs(self, node_id: NodeId) -> bool {
-        let theirs = self.peers.by_node_id(node_id).and_then(|peer| peer.has_machine);
+        let theirs = self.peers.by_node_id(node_id).and_then(|peer| peer.profile.has_machine);
         theirs.is_some_and(|theirs| theirs != self.config.has_machine)
     }
 
@@ -58,7 +58,7 @@ impl<'a> Machines<'a> {
     /// no snapshots, so two of them may differ.
     pub fn warning(self, peer: &Peer, kind: Option<&str>) -> Option<String> {
         let (own, other) = (&self.config.own, &peer.node.name);
-        if !own.voter && !peer.becomes_voter {
+        if !own.voter && !peer.listing.becomes_voter {
             return None;
         }
         if !self.differs(peer.verified?.node_id) {

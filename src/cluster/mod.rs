@@ -36,7 +36,8 @@
 //! | `proposals` | whether the log has room for a command |
 //! | `snapshots` | which snapshot a follower gets |
 //! | `stalls` | whether the disk or the state machine hangs |
-//! | `handover` | when a leader gives up its role, and to which voter. It uses `priority` |
+//! | `succession` | when a leader starts a `handover`, and to which voter. It uses `priority` |
+//! | `closed_ports` | which peers have probably ended, according to their hosts |
 //! | `lost_log` | what happens to a follower that has lost entries, and whether a violation is real |
 //! | `splits` | whether nodes that belong together are in different clusters, and which one serves |
 //! | `machines` | what nodes with and without a state machine may do together |
@@ -45,6 +46,7 @@
 //! `wire` defines and encodes the messages, and holds them back until they may be sent.
 
 mod bootstrap;
+mod closed_ports;
 mod config;
 mod context;
 pub mod detector;
@@ -61,6 +63,7 @@ mod snapshots;
 mod splits;
 mod stalls;
 mod standing;
+mod succession;
 #[cfg(any(test, feature = "sim"))]
 pub mod testing;
 mod view;
@@ -84,11 +87,12 @@ use self::bootstrap::{
     Bootstrap, Join, confirm_majority, join_cluster, on_bootstrapped, send_bootstrap_record,
     send_bootstrap_record_to_all,
 };
+use self::closed_ports::{ClosedPorts, short_wait_us};
 use self::context::Context;
-use self::detector::{Detector, announce_stop};
+use self::detector::{Detector, announce_stop, expected_heartbeat_us};
 use self::diagnostics::Diagnostics;
 use self::diagnostics::trace::{TraceEvent, TraceLevel};
-use self::handover::Handover;
+use self::handover::Reason;
 use self::joins::{Joins, end_application, may_return, notify_removed_worker, on_announcement};
 use self::lost_log::LostLog;
 use self::members::removal::Removal;
@@ -106,6 +110,7 @@ use self::snapshots::{Snapshots, check_received, into_saved};
 use self::splits::Splits;
 use self::stalls::Stalls;
 use self::standing::Standing;
+use self::succession::Succession;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
 use self::wire::outbox::Ready;
 
@@ -130,7 +135,8 @@ pub struct Cluster {
     proposals: Proposals,
     snapshots: Snapshots,
     stalls: Stalls,
-    handover: Handover,
+    succession: Succession,
+    closed_ports: ClosedPorts,
     lost_log: LostLog,
     splits: Splits,
     diagnostics: Diagnostics,
@@ -162,7 +168,8 @@ impl Cluster {
             proposals: Proposals::new(&cx),
             snapshots: Snapshots::default(),
             stalls: Stalls::new(now),
-            handover: Handover::default(),
+            succession: Succession::default(),
+            closed_ports: ClosedPorts::default(),
             lost_log: LostLog::default(),
             splits: Splits::new(&mut cx, now),
             diagnostics: Diagnostics::new(now),
@@ -220,6 +227,10 @@ impl Cluster {
         self.cx.raft.tick(now);
         self.process_events(now);
         self.tick_peers(now);
+        let probe_at = self.closed_ports.deadline(&self.cx, expected_heartbeat_us(&self.cx));
+        if probe_at.is_some_and(|at| at <= now) {
+            self.closed_ports.probe_leader(&mut self.cx, now);
+        }
         self.process_events(now);
         before.check(&self.cx.raft);
     }
@@ -236,10 +247,11 @@ impl Cluster {
         };
         let deadlines = [
             cx.raft.deadline(),
-            self.handover.deadline(),
+            cx.handover.deadline(cx.config.raft.heartbeat_us),
+            self.closed_ports.deadline(cx, expected_heartbeat_us(cx)),
             self.stalls.disk_stall_deadline(cx),
             report_at,
-            self.members.deadline(cx),
+            self.members.deadline(),
             self.detector.deadline(),
             self.splits.deadline(),
             cx.peers.deadline(challenge_policy(cx, self.stalls.resumed_at())),
@@ -295,7 +307,9 @@ impl Cluster {
     pub fn applied(&mut self, index: Index) {
         if index > self.cx.raft.last_applied() {
             self.proposals.on_applied(index);
-            self.handover.on_machine_progress(self.stalls.has_diverged());
+            if !self.stalls.has_diverged() {
+                self.cx.handover.end(Reason::Stall);
+            }
         }
         self.cx.raft.applied(index);
     }
@@ -330,7 +344,7 @@ impl Cluster {
     /// Requests a change on behalf of a client of this node.
     pub fn change(&mut self, request: ConfChangeRequest, now: Time) -> bool {
         self.process_events(now);
-        let is_sent = self.members.request(&mut self.cx, request, self.handover.status(now), now);
+        let is_sent = self.members.request(&mut self.cx, request, now);
         self.process_events(now);
         is_sent
     }
@@ -342,8 +356,9 @@ impl Cluster {
         if self.cx.failure.is_some() {
             return None;
         }
-        let requested = self.members.requested_transfer(&self.cx);
-        let stops_at = self.handover.start_resignation(&mut self.cx, requested, now);
+        let requested = self.members.requested_leader(&self.cx);
+        let stops_at = self.succession.resign(&mut self.cx, requested, now);
+        self.drive_handover(now);
         self.process_events(now);
         stops_at
     }
@@ -432,6 +447,20 @@ impl Cluster {
         self.cx.raft.environment_mut().caught_up_at = self.cx.peers.caught_up_at();
     }
 
+    /// Records that a recent datagram to this instance has met a closed port at this address.
+    pub fn port_closed(&mut self, address: SocketAddr, instance: NodeInstance, now: Time) {
+        self.process_events(now);
+        let cx = &mut self.cx;
+        if cx.failure.is_some() || !self.closed_ports.on_hint(cx, (address, instance), now) {
+            return;
+        }
+        self.detector.assess_now(now);
+        if cx.raft.leader() == Some(instance.node_id) && cx.raft.may_campaign() {
+            cx.raft.abandon_leader(short_wait_us(cx.config.raft.heartbeat_us), now);
+            self.process_events(now);
+        }
+    }
+
     /// Records the IP addresses of a host name that `Ready::lookups` contained. An empty list means
     /// that the name cannot be resolved.
     pub fn resolved(&mut self, name: &NodeAddress, addresses: Vec<SocketAddr>) {
@@ -483,6 +512,7 @@ impl Cluster {
         self.splits.on_message(&mut self.cx, &envelope, now);
         if !matches!(envelope.message, Message::Hello(_)) {
             verify_sender(&mut self.cx, sender, &envelope, now)?;
+            self.closed_ports.on_heard(envelope.from.node_id);
         }
         if envelope.message.is_between_members() {
             self.admit(&envelope, now)?;
@@ -519,7 +549,7 @@ impl Cluster {
             Message::MembershipHint(m) => on_membership_hint(cx, cluster, node_id, m)?,
             Message::NewerLog(m) => on_newer_log(cx, cluster, node_id, m)?,
             Message::ConfChange(m) => {
-                self.members.on_conf_change(cx, from, m, self.handover.status(now), now)?;
+                self.members.on_conf_change(cx, from, m, now)?;
             }
             Message::ConfChangeReply(m) => cx.outbox.ready.changes.push(m),
             Message::Removed(m) => {
@@ -565,14 +595,14 @@ impl Cluster {
         let outcome = self.handshake.on_hello(cx, cluster, from, to, hello, now)?;
         if let HelloOutcome::Verified { peer, is_new, .. } = outcome {
             if is_new {
-                self.handover.on_restart(from.node_id);
+                self.succession.on_restart(from.node_id);
                 self.snapshots.on_restart(from.node_id);
             }
             send_bootstrap_record(cx, peer);
             self.lost_log.resolve_dispute(cx, from.node_id, hello, is_new, now);
             notify_removed_worker(cx, from, hello);
             if let Some(refusal) = hello.refusal {
-                self.joins.on_refusal(cx, &hello.name, refusal);
+                self.joins.on_refusal(cx, hello, refusal);
             }
         }
         let confirms_lost_log = self.lost_log.replaces_lost_log(cx, from.node_id, now);
@@ -603,6 +633,7 @@ impl Cluster {
         match &mut message {
             RaftMessage::PreVote(request) => {
                 explain_refusal(cx, node_id, request);
+                self.closed_ports.probe_leader(cx, now);
             }
             RaftMessage::RequestVote(request) => check_vote_request(cx, node_id, request),
             RaftMessage::AppendEntries(append) => {
@@ -622,7 +653,7 @@ impl Cluster {
             RaftMessage::HeartbeatReply(reply) => {
                 cx.raft.step(from, RaftMessage::HeartbeatReply(reply.clone()), now)?;
                 self.lost_log.record_acknowledged(cx, node_id, &reply);
-                self.handover.on_heartbeat_reply(cx, node_id, &reply);
+                self.succession.on_heartbeat_reply(cx, node_id, &reply);
                 self.standing.on_reply(cx, from, &reply, now);
             }
             RaftMessage::Heartbeat(heartbeat) => {
@@ -674,10 +705,8 @@ impl Cluster {
             if !self.detector.take_due_tick() {
                 break;
             }
-            self.drive_leadership_transfer(now);
-            let is_transferring =
-                self.members.is_transferring(&self.cx.raft, self.handover.status(now));
-            self.detector.tick(&mut self.cx, is_transferring, now);
+            self.drive_handover(now);
+            self.detector.tick(&mut self.cx, &self.closed_ports.ended(), now);
         }
         self.is_processing_events = false;
     }
@@ -698,12 +727,12 @@ impl Cluster {
                 self.detector.on_became_leader(cx, previous_leader, now);
                 let (previous, problems) =
                     (previous_leader.map(|it| it.0), self.stalls.problems(cx, now));
-                self.handover.on_became_leader(cx, previous, is_transfer, problems, now);
+                self.succession.on_became_leader(cx, previous, is_transfer, problems, now);
                 self.snapshots.on_became_leader(cx);
             }
             RaftEvent::SteppedDown => {
                 self.detector.on_stepped_down();
-                self.handover.on_stepped_down(now);
+                self.succession.on_stepped_down(cx, now);
                 self.proposals.on_stepped_down();
                 self.snapshots.on_stepped_down();
                 self.lost_log.on_stepped_down();
@@ -713,13 +742,13 @@ impl Cluster {
             RaftEvent::HeartbeatsSent => self.on_heartbeats_sent(now),
             RaftEvent::LeaderTicked => self.detector.on_leader_ticked(),
             RaftEvent::FollowerReplied => {
-                self.drive_leadership_transfer(now);
+                self.drive_handover(now);
                 self.detector.on_reply(now);
             }
             RaftEvent::ConfChanged(conf) => {
                 let members = self.members.on_membership_changed(cx, conf);
                 self.lost_log.retain_members(&members);
-                self.handover.retain_members(&members);
+                self.succession.retain_members(&members);
                 self.snapshots.retain_members(&members);
                 self.proposals.retain_members(&members);
                 self.detector.on_members_changed(cx, &members, now);
@@ -748,26 +777,26 @@ impl Cluster {
     fn on_heartbeats_sent(&mut self, now: Time) {
         let cx = &mut self.cx;
         let (problems, requested) =
-            (self.stalls.problems(cx, now), self.members.requested_transfer(cx));
+            (self.stalls.problems(cx, now), self.members.requested_leader(cx));
         self.standing.on_heartbeats_sent(cx, self.detector.fencing_token(cx), now);
         let blocks_others = self.proposals.is_waiting_for_machine(&cx.raft);
-        self.handover.hand_over_if_stalled(cx, problems, blocks_others, requested, now);
-        self.handover.hand_over_by_priority(cx, self.detector.liveness(), requested, now);
+        self.succession.hand_over_if_stalled(cx, problems, blocks_others, now);
+        self.succession.hand_over_by_priority(cx, self.detector.liveness(), requested, now);
         self.members.notify_removed(cx);
         self.lost_log.replace_lost_logs(cx, now);
         self.drive_members(now);
-        self.members.raise_versions(&mut self.cx, self.handover.status(now), now);
+        self.members.raise_versions(&mut self.cx, now);
         self.change_workers(now);
         self.splits.report_silent_members(&mut self.cx, now);
     }
 
     fn change_workers(&mut self, now: Time) {
-        let (cx, handover) = (&mut self.cx, self.handover.status(now));
+        let cx = &mut self.cx;
         self.joins.watch_workers(cx, &self.detector.liveness().table, now);
-        if self.members.may_change_workers(cx, handover)
+        if self.members.may_change_workers(cx)
             && let Some(next) = self.joins.next_membership(cx, now)
         {
-            self.members.append_members(cx, next, handover);
+            self.members.append_members(cx, next);
         }
     }
 
@@ -785,9 +814,9 @@ impl Cluster {
         }
         if cx.raft.must_hand_over() {
             // A client may wait for the removal of this leader.
-            self.members.drive_conf_change(cx, self.handover.status(now), now);
-            let requested = self.members.requested_transfer(cx);
-            self.handover.step_down_without_vote(cx, requested, now);
+            self.members.drive_conf_change(cx, now);
+            let requested = self.members.requested_leader(cx);
+            self.succession.step_down_without_vote(cx, requested, now);
         }
         self.drive_members(now);
     }
@@ -850,29 +879,28 @@ impl Cluster {
     }
 
     fn drive_members(&mut self, now: Time) {
-        let (cx, handover) = (&mut self.cx, self.handover.status(now));
-        if let Some(change) = self.members.drive(cx, handover, now) {
+        let cx = &mut self.cx;
+        if let Some(change) = self.members.drive(cx, now) {
             if change.is_replacement {
                 self.detector.declare_replaced_members_down(cx, &change.next, now);
             }
-            self.members.change_members(cx, change, handover);
+            self.members.change_members(cx, change);
         }
     }
 
     /// Continues a leadership transfer, because the next leader may have caught up by now.
-    fn drive_leadership_transfer(&mut self, now: Time) {
-        let (cx, handover) = (&mut self.cx, self.handover.status(now));
-        if self.members.awaits_transfer(cx, handover) {
-            self.members.drive_conf_change(cx, handover, now);
-            self.handover.drive_resignation(cx, now);
-            self.handover.ask_preferred_voter(cx, self.members.requested_transfer(cx), now);
+    fn drive_handover(&mut self, now: Time) {
+        let cx = &mut self.cx;
+        if self.members.requested_leader(cx).is_some() {
+            self.members.drive_conf_change(cx, now);
         }
+        cx.handover.drive(&mut cx.raft, cx.config.raft.heartbeat_us, now);
     }
 
     /// Passes the stalls and the backlog to the algorithm, before each Raft message and each tick.
     fn update_stalls(&mut self, now: Time) {
         let is_behind = self.proposals.is_behind(&self.cx.raft);
-        self.stalls.update(&mut self.cx, is_behind, self.handover.deadline(), now);
+        self.stalls.update(&mut self.cx, is_behind, now);
         self.proposals.update_limit(&mut self.cx.raft);
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when a leader tries to hand over to a voter with a higher priority (`handover`).
+//! Decides when a leader tries to hand over to a voter with a higher priority (`succession`).
 //!
 //! Priorities never affect a vote. Each node states its own priority in its `Hello`, so two config
 //! files cannot move the leadership back and forth.
@@ -27,8 +27,7 @@ pub struct Preference {
     elected_at: Index,
     /// The pause after the next failed attempt.
     pause_us: u64,
-    /// The voter that is to lead, and the end of the attempt.
-    attempt: Option<(NodeId, Time)>,
+    is_attempting: bool,
     /// The voter of the last attempt.
     last_voter: Option<NodeId>,
 }
@@ -55,11 +54,6 @@ impl Preference {
         }
     }
 
-    /// Returns the voter of the attempt in progress.
-    pub fn target(&self) -> Option<NodeId> {
-        self.attempt.map(|(voter, _)| voter)
-    }
-
     /// Returns whether this voter should lead now, as far as its priority and its liveness decide.
     pub fn prefers(
         &self,
@@ -68,7 +62,8 @@ impl Preference {
         voter: NodeId,
         now: Time,
     ) -> bool {
-        let peer = cx.peers.by_node_id(voter).filter(|peer| peer.priority > cx.config.priority);
+        let peer =
+            cx.peers.by_node_id(voter).filter(|peer| peer.profile.priority > cx.config.priority);
         let Some(peer) = peer.filter(|_| now >= self.earliest_at) else { return false };
         let up = |peer: &Peer| {
             liveness
@@ -78,8 +73,9 @@ impl Preference {
         };
         let Some(agreed) = up(peer) else { return false };
         // A still better voter gets time to become steady, because a handover holds for long.
-        let is_better =
-            |it: &Peer| it.priority > peer.priority && it.node.voter && up(it).is_some();
+        let is_better = |it: &Peer| {
+            it.profile.priority > peer.profile.priority && it.node.voter && up(it).is_some()
+        };
         let wait_us = if cx.peers.peers().iter().any(is_better) { STEADY_US } else { 0 };
         let up_since = liveness.up_since(&peer.node.name);
         let steady_at = up_since.map_or(Time::default(), |at| at.plus(STEADY_US));
@@ -87,13 +83,13 @@ impl Preference {
             && (now >= self.holds_until || agreed.index > self.elected_at)
     }
 
-    pub fn start(&mut self, voter: NodeId, ends_at: Time) {
-        (self.attempt, self.last_voter) = (Some((voter, ends_at)), Some(voter));
+    pub fn on_started(&mut self, voter: NodeId) {
+        (self.is_attempting, self.last_voter) = (true, Some(voter));
     }
 
-    /// Ends an attempt that has run out of time, or that another handover or a new term replaces.
-    pub fn end_if_due(&mut self, is_replaced: bool, now: Time) {
-        if self.attempt.take_if(|(_, ends_at)| is_replaced || now >= *ends_at).is_some() {
+    /// Records that no attempt runs. If one did, the next one has to wait.
+    pub fn on_ended(&mut self, now: Time) {
+        if std::mem::take(&mut self.is_attempting) {
             self.earliest_at = now.plus(self.pause_us);
             self.pause_us = (2 * self.pause_us).min(MAX_PAUSE_US);
         }

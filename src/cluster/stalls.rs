@@ -1,6 +1,6 @@
 //! Detects that the disk or the state machine of this node hangs. Such a node is useless as a
 //! leader: it could continue to send heartbeats, but could not complete any request. It therefore
-//! avoids elections (`raft::environment::Elections`), and gives up the leadership (`handover`).
+//! avoids elections (`raft::environment::Elections`), and gives up the leadership (`succession`).
 //!
 //! A disk that is only slow or busy is not stalled, because the next leader may have the same disk
 //! and the same load. So the timeout grows with the duration of the last write, and with the size
@@ -144,16 +144,9 @@ impl Stalls {
     }
 
     /// Decides whether the algorithm may start elections. Must be called before each Raft message
-    /// and each tick. `is_behind` is true if this node would accept no proposals as a leader, and
-    /// `handover_at` is the deadline of its handover.
-    pub fn update(
-        &mut self,
-        cx: &mut Context,
-        is_behind: bool,
-        handover_at: Option<Time>,
-        now: Time,
-    ) {
-        self.detect_suspension(cx, handover_at, now);
+    /// and each tick. `is_behind` is true if this node would accept no proposals as a leader.
+    pub fn update(&mut self, cx: &mut Context, is_behind: bool, now: Time) {
+        self.detect_suspension(cx, now);
         let elections = if self.disk_stalled_for(cx, now).is_some() {
             // This node could not store its own vote.
             Elections::Forbidden
@@ -169,16 +162,18 @@ impl Stalls {
     /// timeout, or by more than `MAX_DELAY_US`. An idle node misses no timeout, however long it
     /// sleeps. Messages are checked too, because one that has waited in the socket restarts the
     /// missed timeout before the next tick.
-    fn detect_suspension(&mut self, cx: &Context, handover_at: Option<Time>, now: Time) {
+    fn detect_suspension(&mut self, cx: &Context, now: Time) {
         let longest_us = cx.config.raft.election_timeout_us.1;
         let limit_us = longest_us.min(MAX_DELAY_US);
         let inactive_us = now.since(self.active_at);
+        let handover_at = || cx.handover.deadline(cx.config.raft.heartbeat_us);
         // The first condition is cheaper, and is false for most messages.
         if inactive_us > limit_us
-            && let Some(deadline) = [cx.raft.deadline(), handover_at, self.disk_stall_deadline(cx)]
-                .into_iter()
-                .flatten()
-                .min()
+            && let Some(deadline) =
+                [cx.raft.deadline(), handover_at(), self.disk_stall_deadline(cx)]
+                    .into_iter()
+                    .flatten()
+                    .min()
         {
             let delay_us = now.since(deadline).min(inactive_us);
             if delay_us > limit_us {

@@ -18,6 +18,7 @@ impl ClusterConfig {
             versions: SupportedVersions::default(),
             max_feature_level: None,
             failure_timeout_us: Some(200_000),
+            sees_closed_ports: false,
             bootstrap_by_majority: false,
             may_bootstrap: true,
             has_machine: false,
@@ -111,15 +112,20 @@ mod for_tests {
         /// Pauses the proposals of a leader until its next heartbeat.
         pub fn pause_proposals(&mut self, pauses: bool) {
             assert!(self.cx.raft.leads(), "only a leader pauses proposals");
-            self.handover.stall.is_in_progress = pauses;
+            match pauses {
+                true => {
+                    self.cx.handover.start(handover::Reason::Stall, NodeId(0), Time(0), Time(0))
+                }
+                false => self.cx.handover.end(handover::Reason::Stall),
+            }
         }
 
         pub fn append_members(&mut self, next: Membership) {
-            self.members.append_members(&mut self.cx, next, self.handover.status(Time(0)));
+            self.members.append_members(&mut self.cx, next);
         }
 
         pub fn may_start_change(&self) -> bool {
-            self.members.may_start_change(&self.cx, self.handover.status(Time(0)))
+            self.members.may_start_change(&self.cx)
         }
 
         pub fn has_pending_change(&self) -> bool {
@@ -127,22 +133,22 @@ mod for_tests {
         }
 
         pub fn successor(&self, now: Time) -> Option<NodeId> {
-            self.handover.successor(&self.cx, self.members.requested_transfer(&self.cx), now)
+            self.succession.successor(&self.cx, self.members.requested_leader(&self.cx), now)
         }
 
         pub fn has_whole_log(&self, follower: NodeId) -> bool {
-            handover::has_whole_log(&self.cx, follower)
+            handover::has_whole_log(&self.cx.raft, follower)
         }
 
         pub fn has_working_machine(&self, follower: NodeId) -> bool {
-            self.handover.has_working_machine(&self.cx, follower)
+            self.succession.has_working_machine(&self.cx, follower)
         }
 
         /// Returns whether any topic keeps data about this follower.
         pub fn remembers_follower(&self, follower: NodeId) -> bool {
             self.lost_log.followers.contains_key(&follower)
                 || self.snapshots.denied.contains(&follower)
-                || self.handover.working.contains(&follower)
+                || self.succession.working.contains(&follower)
         }
 
         pub fn set_unstored_bytes(&mut self, bytes: usize) {
@@ -184,14 +190,15 @@ mod for_tests {
                 proposals: _,
                 snapshots,
                 stalls: _,
-                handover,
+                succession,
+                closed_ports: _,
                 lost_log,
                 splits: _,
                 diagnostics: _,
                 is_processing_events: _,
             } = self;
             assert!(members.conf_changes.is_idle(), "the model has no configuration changes");
-            (removal.notice, &members.autopilot, &handover.working).hash(hasher);
+            (removal.notice, &members.autopilot, &succession.working).hash(hasher);
             for node_id in cx.raft.leader_state().into_iter().flat_map(|it| it.progress().keys()) {
                 lost_log
                     .followers

@@ -167,7 +167,7 @@ impl Cluster {
     /// Returns whether this leader appends neither commands nor ticks, so that the next leader can
     /// receive its whole log (thesis §3.10).
     pub fn pauses_proposals(&self) -> bool {
-        self.members.has_started_transfer() || self.handover.is_in_progress()
+        self.cx.handover.attempt().is_some()
     }
 
     /// Returns the liveness of all members, as of the commit index.
@@ -188,6 +188,19 @@ impl Cluster {
     /// Returns the index of the entry that reports this node instance as up.
     pub fn fencing_token(&self) -> Option<Index> {
         self.detector.fencing_token(&self.cx)
+    }
+
+    /// Returns for how long this node must answer after a failure until it is up again, in microseconds.
+    pub fn probation_us(&self) -> Option<u64> {
+        let agreed = self.liveness().get(&self.cx.config.own.name).filter(|it| !it.up)?;
+        let probation_us =
+            agreed.probation_us(self.cx.raft.me(), self.cx.config.failure_timeout_us?);
+        (probation_us > 0).then_some(probation_us)
+    }
+
+    /// Returns the members that keep this leader from raising the versions of the cluster.
+    pub fn version_blockers(&self) -> &[String] {
+        self.members.version_blockers()
     }
 
     /// Returns a time at which the fencing token was still valid, unless this node serves no clients.

@@ -77,6 +77,7 @@ impl EngineConfig {
                 },
                 max_feature_level: settings.max_feature_level,
                 failure_timeout_us: Some(settings.failure_timeout_us),
+                sees_closed_ports: false,
                 bootstrap_by_majority: settings.bootstrap_by_majority,
                 may_bootstrap: settings.may_bootstrap,
                 has_machine: config.has_state_machine(),

@@ -547,7 +547,7 @@ impl<T> Engine<T> {
             output.writes.push(self.cluster.record(&write));
         }
         for reply in self.ready.changes.drain(..) {
-            self.requests.conf_changes.on_reply(reply);
+            self.requests.conf_changes.on_reply(reply, &self.cluster, now);
             more = true;
         }
         for state in self.ready.reads.drain(..) {
@@ -995,6 +995,13 @@ impl<T> Engine<T> {
     /// Sets whether the socket sends datagrams in groups. If not, the paths need no check for this.
     pub(crate) fn set_offload(&mut self, has_offload: bool) {
         self.transport.set_offload(has_offload);
+    }
+
+    /// Records that the datagram which starts with `quote` has met a closed port at this address.
+    pub(crate) fn port_closed(&mut self, address: SocketAddr, quote: &[u8], now: Time) {
+        if let Some(instance) = self.transport.receiver_of(address, quote, now) {
+            self.cluster.port_closed(address, instance, now);
+        }
     }
 
     /// Records that the system rejected a datagram as too long.

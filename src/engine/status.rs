@@ -114,7 +114,7 @@ impl<'a> EngineStatus<'a> {
         self.cluster.disk_busy_since()
     }
 
-    /// Returns the value of `Status::fencing_token`.
+    /// Returns the index of the entry that has marked this node up, unless it knows of a later one.
     pub(crate) fn fencing_token(self) -> Option<Index> {
         self.cluster.fencing_token()
     }
@@ -122,6 +122,22 @@ impl<'a> EngineStatus<'a> {
     /// Returns a time at which the fencing token was still valid.
     pub(crate) fn confirmed_at(self, now: Time) -> Option<Time> {
         self.cluster.confirmed_at(now)
+    }
+
+    /// Returns whether this node leads without another voter, so that no node can mark it down.
+    pub(crate) fn leads_alone(self) -> bool {
+        let raft = self.cluster.raft();
+        raft.leads() && raft.conf().is_some_and(|conf| conf.voters.len() == 1)
+    }
+
+    /// Returns for how long this node must answer after a failure until it is up again, in microseconds.
+    pub(crate) fn probation_us(self) -> Option<u64> {
+        self.cluster.probation_us()
+    }
+
+    /// Returns the value of `Status::version_blockers`.
+    pub(crate) fn version_blockers(self) -> &'a [String] {
+        self.cluster.version_blockers()
     }
 
     /// Returns the committed feature level and program version of the cluster.

@@ -18,6 +18,12 @@
 //! *shortest* timeout, so that the first node that notices the failure of a leader can win the
 //! votes of the others.
 //!
+//! # A leader that has ended
+//!
+//! The caller can end the wait for a leader that has probably ended (`abandon_leader`). The voters
+//! often do so at the same moment. So they start their pre-votes in the order of their node ids, and a
+//! voter that grants one waits for its whole timeout again.
+//!
 //! # Slow disks and networks
 //!
 //! Replies may take longer than an election timeout. These rules handle this:
@@ -44,6 +50,7 @@ use crate::types::ids::{NodeId, Term, Time};
 use crate::types::log_entry::Payload;
 
 use super::check_quorum::QuorumCheck;
+use super::election_timer::Haste;
 use super::environment::Elections;
 use super::event::{RaftEvent, RaftTrace, SuspectedViolation, TraceLevel, TraceText};
 use super::leader::Leader;
@@ -54,7 +61,35 @@ use super::rate_limit::RateLimit;
 use super::role_state::{Candidate, PreCandidate, RoleState};
 use super::{Raft, StepError};
 
+/// Number of times that a node repeats its pre-vote early after it has abandoned its leader.
+const HASTY_REPETITIONS: u32 = 3;
+
 impl Raft {
+    /// Gives up the leader before the election timeout. Each voter that comes earlier in the order gets
+    /// `turn_us` microseconds for its pre-vote.
+    pub fn abandon_leader(&mut self, turn_us: u64, now: Time) {
+        let (term, leader) = (self.hard_state.term, self.leader());
+        let voters = self.conf().into_iter().flat_map(|conf| &conf.voters);
+        let others = voters.filter(|voter| Some(**voter) != leader);
+        let earlier = others.clone().filter(|voter| **voter < self.me.node_id).count() as u64;
+        let interval_us = turn_us * others.count().max(1) as u64;
+        self.become_follower(term, None, now, "the port of its leader is closed");
+        self.leader_contact.heard_at = None;
+        let timer = &mut self.election_timer;
+        timer.haste = Some(Haste { term, repetitions: HASTY_REPETITIONS, interval_us });
+        timer.deadline = timer.deadline.min(now.plus(earlier * turn_us));
+    }
+
+    /// Returns whether this request has crossed an equal one of this node, which comes earlier in the
+    /// order. If both were granted, the two nodes would split the votes.
+    fn wins_crossing(&self, from: NodeId, m: &PreVote) -> bool {
+        self.election_timer.haste.is_some()
+            && matches!(self.role, RoleState::PreCandidate(_))
+            && self.election_timer.unanswered.contains(&from)
+            && self.me.node_id < from
+            && (m.last_log_term, m.last_log_index) == (self.log.last_term(), self.log.last_index())
+    }
+
     /// Returns whether this node starts elections without a vote, see the introduction of this
     /// module.
     pub(super) fn campaigns_without_vote(&self) -> bool {
@@ -116,6 +151,7 @@ impl Raft {
         self.role = RoleState::PreCandidate(PreCandidate::new(self.me.node_id, round, candidacy));
         self.election_timer.pre_vote_attempts += 1;
         self.reset_election_timer(now);
+        self.election_timer.hasten(self.hard_state.term, now);
         // An isolated node starts one pre-vote after another, so only the first one is logged at
         // `info`.
         let is_first = self.election_timer.pre_vote_attempts == 1;
@@ -164,8 +200,8 @@ impl Raft {
         }
     }
 
-    /// Replies to a pre-vote. This changes neither the term, nor the vote, nor the election
-    /// timeout.
+    /// Replies to a pre-vote. This changes neither the term, nor the vote, nor a regular
+    /// election timeout.
     pub(super) fn on_pre_vote(&mut self, from: NodeId, m: PreVote, now: Time) {
         if let Some(leader) = self.role.as_leader_mut() {
             leader.contact_soon(from, now);
@@ -173,12 +209,18 @@ impl Raft {
         let has_recent_leader = self.has_recent_leader(now);
         let is_up_to_date = self.log.is_up_to_date(m.last_log_term, m.last_log_index);
         self.election_timer.refused_older_log |= !has_recent_leader && !is_up_to_date;
-        let granted = m.term > self.hard_state.term && !has_recent_leader && is_up_to_date;
+        let granted = m.term > self.hard_state.term
+            && !has_recent_leader
+            && is_up_to_date
+            && !self.wins_crossing(from, &m);
         self.trace_step(|| {
             let start = format!("{} a pre-vote to ", verb(granted));
             TraceText::about(start, from, format!(" for term {}", m.term))
         });
         if granted {
+            if self.election_timer.haste.take().is_some() {
+                self.reset_election_timer(now);
+            }
             // If this node is a candidate too, stop repeating its requests, so that the two nodes
             // do not compete for the remaining voters.
             self.election_timer.repeats_requests_at = self.election_timer.deadline;

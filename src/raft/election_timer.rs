@@ -23,6 +23,17 @@ pub struct ElectionTimer {
     /// Whether this node has postponed its first election, to let another voter lead.
     has_postponed: bool,
     pub(super) backoff: ElectionBackoff,
+    pub(super) haste: Option<Haste>,
+}
+
+/// The first pre-votes after a sign that the leader has ended. The other voters may refuse them, because
+/// they have not seen this sign yet.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Haste {
+    /// The term of this leader.
+    pub term: Term,
+    pub repetitions: u32,
+    pub interval_us: u64,
 }
 
 impl ElectionTimer {
@@ -43,6 +54,15 @@ impl ElectionTimer {
         !std::mem::replace(&mut self.has_postponed, true)
     }
 
+    /// Shortens the timeout of a pre-vote that has started now in this term, if this node is in haste.
+    pub fn hasten(&mut self, term: Term, now: Time) {
+        self.haste.take_if(|haste| haste.term != term || haste.repetitions == 0);
+        if let Some(haste) = &mut self.haste {
+            haste.repetitions -= 1;
+            self.deadline = self.deadline.min(now.plus(haste.interval_us));
+        }
+    }
+
     /// Records that a voter has answered the latest request.
     pub fn on_answered(&mut self, voter: NodeId) {
         self.unanswered.retain(|other| *other != voter);
@@ -53,6 +73,7 @@ impl ElectionTimer {
         self.pre_vote_attempts = 0;
         self.refused_older_log = false;
         self.has_postponed = false;
+        self.haste = None;
         self.backoff = ElectionBackoff::default();
     }
 }

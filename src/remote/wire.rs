@@ -324,7 +324,7 @@ pub(super) fn put_call(call: &Call, number: Option<CommandNumber>, out: &mut Vec
             start(CallKind::Watch, false);
             put_bytes(json, out);
         }
-        RequestKind::Read { .. } | RequestKind::Invalid { .. } => {
+        RequestKind::Read { .. } | RequestKind::Until(_) | RequestKind::Invalid { .. } => {
             unreachable!("`Remote` does not queue {request:?}")
         }
     }

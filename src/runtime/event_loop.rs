@@ -20,9 +20,10 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use mio::{Events, Poll};
 
-use crate::api::client::RequestResult;
+use crate::api::client::{Request, RequestKind, RequestResult};
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
+use crate::api::faults::FaultInjector;
 use crate::api::recorder::{DatagramLabel, Recorder};
 use crate::api::state_machine::kind_of;
 use crate::api::state_machine::sealed::Internal;
@@ -51,6 +52,7 @@ use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET, check_machine_index};
 use super::spin_limit::SpinLimit;
 use super::status_publisher::StatusPublisher;
+use super::token_waits::TokenWaits;
 
 /// Maximum number of datagrams per iteration. It ensures that a node still replies when it receives
 /// more than it can process.
@@ -97,7 +99,11 @@ pub(super) struct EventLoop<'a> {
     socket_ready: bool,
     /// Receiving failed. The next iteration tries again, because `mio` reports only new datagrams.
     retry_receive: bool,
+    /// The socket may contain errors of the network.
+    has_socket_errors: bool,
+    faults: &'a FaultInjector,
     publisher: StatusPublisher<'a>,
+    token_waits: TokenWaits,
     send_errors: u64,
 }
 
@@ -153,6 +159,7 @@ impl<'a> EventLoop<'a> {
             receive_buffer_bytes,
         )?;
         engine_config.cluster.lost_log = lost_log;
+        engine_config.cluster.sees_closed_ports = bound_socket.socket.keeps_errors();
         engine_config.cluster.unix_start_us = Some(super::clock::unix_time_us());
         engine_config.cluster.machine_kind = machine_kind;
         let forwarded_check = ForwardedCheck::default();
@@ -195,6 +202,9 @@ impl<'a> EventLoop<'a> {
             spin_limit: SpinLimit::new(config.settings().busy_poll_us),
             socket_ready: true,
             retry_receive: false,
+            has_socket_errors: false,
+            faults: config.faults(),
+            token_waits: TokenWaits::default(),
             publisher: StatusPublisher::new(mailbox, config, started_at),
             send_errors: 0,
         })
@@ -210,7 +220,8 @@ impl<'a> EventLoop<'a> {
         let mut gatherer = BatchGatherer::default();
         loop {
             self.engine.set_trace_level(self.logger.trace_level());
-            let deadline = self.engine.deadline();
+            let waits_end_at = self.token_waits.deadline(self.publisher.token());
+            let deadline = self.engine.deadline().min(waits_end_at);
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
             }
@@ -221,6 +232,7 @@ impl<'a> EventLoop<'a> {
             }
             self.forwarded_check.on_iteration();
             self.take_datagrams(now);
+            self.take_socket_errors(now);
             self.gate.start_server(&self.socket);
             if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {
                 return reason;
@@ -334,18 +346,34 @@ impl<'a> EventLoop<'a> {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             other => other?,
         }
-        self.socket_ready |= events.iter().any(|event| event.token() == SOCKET);
+        for event in events.iter().filter(|event| event.token() == SOCKET) {
+            self.socket_ready = true;
+            self.has_socket_errors |= event.is_error();
+        }
         Ok(())
+    }
+
+    /// This follows the datagrams, because the last one of a peer that has ended would refute the hint.
+    fn take_socket_errors(&mut self, now: Time) {
+        if self.has_socket_errors {
+            let on_closed = |address, quote: &[u8]| self.engine.port_closed(address, quote, now);
+            self.has_socket_errors = self.socket.take_errors(on_closed);
+            self.socket_ready |= self.has_socket_errors;
+        }
     }
 
     fn take_datagrams(&mut self, now: Time) {
         if !self.socket_ready {
             return;
         }
+        let is_isolated = self.faults.has_cuts() && self.faults.is_cut(None, &self.mailbox.name);
         let mut count = 0;
         while count < MAX_DATAGRAMS_PER_ITERATION {
             let received = self.socket.receive(|datagram, from| {
                 count += 1;
+                if is_isolated {
+                    return;
+                }
                 if is_from_client(datagram) {
                     self.gate.pass(datagram, *from);
                 } else if let Some(error) = self.engine.datagram(datagram, now) {
@@ -378,6 +406,13 @@ impl<'a> EventLoop<'a> {
         // Take half of a long queue, so that a stop or a completed write waits for few batches.
         for _ in 0..INPUT_BATCH_LEN.max(self.mailbox.inputs().len() / 2) {
             match self.mailbox.inputs().try_recv() {
+                Ok(NodeInput::Request(
+                    responder,
+                    Request { kind: RequestKind::Until(condition), timeout_us, .. },
+                )) => {
+                    let ends_at = timeout_us.map_or(Time(u64::MAX), |us| now.plus(us));
+                    self.token_waits.add(responder, condition, ends_at);
+                }
                 Ok(NodeInput::Request(mut responder, request)) => {
                     requests += 1;
                     (responder.label, responder.received_at) = (request.label(), now);
@@ -456,6 +491,7 @@ impl<'a> EventLoop<'a> {
             }
             RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
             RunInput::FileMissing(path) => self.logger.log_missing_file(&path),
+            RunInput::Crash => return Err(StopReason::Failed("a test has crashed it".to_string())),
             RunInput::DiskFailed(reason) => {
                 return Err(StopReason::Failed(format!(
                     "disk failed: {reason}. Fix the problem, then start the node again"
@@ -469,6 +505,10 @@ impl<'a> EventLoop<'a> {
     /// first, so that the other nodes can work while this one writes, logs and publishes its
     /// status.
     fn process_output(&mut self, now: Time) -> Result<(), StopReason> {
+        if self.faults.has_cuts() {
+            let (name, engine) = (Some(&*self.mailbox.name), &self.engine);
+            self.output.datagrams.retain(|it| !self.faults.is_cut(name, engine.name_at(it.to)));
+        }
         let errors_before = self.send_errors;
         self.socket.send(&self.output.datagrams, |to, length, error| {
             self.send_errors += 1;
@@ -516,6 +556,8 @@ impl<'a> EventLoop<'a> {
         // The status is published before the events, so that it includes the changes that they
         // report.
         self.publisher.publish(&mut self.engine, !self.output.trace.is_empty(), now);
+        let token = self.publisher.token();
+        self.token_waits.answer(self.engine.status(), token, &mut self.output.results, now);
         self.logger.log(&self.engine, &mut self.output.trace);
         self.logger.log_counters(&self.engine, self.send_errors, now);
         Ok(())
@@ -570,6 +612,7 @@ impl<'a> EventLoop<'a> {
         // The status is published before the replies, so that it includes their entries.
         self.mailbox.published.lock().publish_entry(self.engine.newest());
         let mut saved = self.engine.stop(&error, &mut self.output);
+        self.token_waits.end_all(&error, &mut self.output.results);
         if has_disk {
             saved = saved.without_log();
         }
@@ -617,7 +660,7 @@ mod tests {
 
     use super::*;
     use crate::Event;
-    use crate::api::client::{RawReply, Request};
+    use crate::api::client::RawReply;
     use crate::api::status::MemberRole;
     use crate::cluster::summarize_lost_log;
     use crate::raft::log::Log;

@@ -73,6 +73,8 @@ pub(crate) enum RunInput {
     FileMissing(String),
     /// The disk has failed. Contains the reason.
     DiskFailed(String),
+    /// A test ends the run without any message.
+    Crash,
 }
 
 /// Work of the disk that waits because the system lacks space, memory or file descriptors.
@@ -273,6 +275,12 @@ impl Mailbox {
             3 => RunState::Failed,
             _ => RunState::Stopping,
         }
+    }
+
+    /// Returns the number of the run, if the node runs in this process.
+    pub(crate) fn current_run(&self) -> Option<u64> {
+        let is_running = self.process.is_current() && self.run_state() == RunState::Running;
+        is_running.then(|| self.run_and_state.load(Ordering::SeqCst) >> 3)
     }
 
     /// Starts the event loop of this run. Requests are accepted only after `Start` was queued. The

@@ -16,10 +16,10 @@
 //! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
-//! | `status_publisher`, `published`, `logging`, `state_warnings` | the status, log lines and events |
+//! | `status_publisher`, `published`, `token_waits`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
 //! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
-//! | `udp`, `clock`, `os_random` | the socket, the time and random numbers |
+//! | `udp`, `error_queue`, `clock`, `os_random` | the socket, the time and random numbers |
 //! | `testing` | helpers for tests |
 
 mod access;
@@ -28,6 +28,7 @@ mod batching;
 pub(crate) mod client_side;
 pub(crate) mod clock;
 mod disk_thread;
+mod error_queue;
 mod event_loop;
 pub(crate) mod exit;
 pub(crate) mod export;
@@ -51,6 +52,7 @@ mod stopwatch;
 mod task_queue;
 #[cfg(test)]
 pub(crate) mod testing;
+mod token_waits;
 pub(crate) mod typed_client;
 pub(crate) mod udp;
 

@@ -19,7 +19,7 @@ use crate::raft::PersistedState;
 use crate::runtime::access::NodeAccess;
 use crate::runtime::client_side::{self, ClientSide, Origin, deadline_after};
 use crate::runtime::exit::{self, END_LIMIT};
-use crate::runtime::mailbox::{Mailbox, NodeInput, RunState};
+use crate::runtime::mailbox::{Mailbox, NodeInput, RunInput, RunState};
 use crate::runtime::{self, NodeThread, StoppedNode};
 use crate::threads::callback_guard;
 use crate::threads::program_log::{self, Fields};
@@ -154,6 +154,11 @@ impl RaftNode {
         let lifecycle = Mutex::new(Lifecycle { run: 1, thread });
         let (name, client_side) = (name.to_string(), ClientSide::new(name, &config));
         let inner = Arc::new(SharedNode { mailbox, config, name, client_side, lifecycle });
+        let node = Arc::downgrade(&inner);
+        inner
+            .config
+            .faults()
+            .add_node(&inner.name, move || node.upgrade().iter().for_each(|it| it.crash()));
         Ok(RaftNode { _owner: Some(Arc::new(Owner(Arc::clone(&inner)))), inner })
     }
 
@@ -391,6 +396,19 @@ impl SharedNode {
         result.map_err(|error| problem.iter().fold(error, |error, it| error.explained(it)))
     }
 
+    /// Lets a running node fail. In a callback, this does not block.
+    fn crash(&self) {
+        let Some(run) = self.mailbox.current_run() else { return };
+        self.mailbox.enqueue(NodeInput::OfRun(run, RunInput::Crash));
+        if !callback_guard::inside_node()
+            && let mut lifecycle = self.lifecycle.lock()
+            && lifecycle.run == run
+            && let Ok(stopped_node) = self.join(&mut lifecycle)
+        {
+            lifecycle.thread = ThreadState::Stopped(stopped_node);
+        }
+    }
+
     /// Stops the thread if it runs, and returns its state.
     fn join(&self, lifecycle: &mut Lifecycle) -> Result<Box<StoppedNode>, Error> {
         let lost_error =
@@ -504,7 +522,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::runtime::mailbox::RunInput;
     use crate::types::ids::WriteNumber;
 
     /// A delayed notification of an earlier run's disk must be ignored: write numbers start again

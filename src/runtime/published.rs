@@ -26,6 +26,8 @@ pub(crate) struct Moments {
     pub(crate) quorum_at: Option<Moment>,
     /// A time at which this node was still up with `Status::fencing_token`.
     pub(crate) confirmed_at: Option<Moment>,
+    /// From this time on, the cluster may have marked this node down.
+    pub(crate) token_expires_at: Option<Moment>,
     /// Since when entries have been waiting without any new commit. `None` if no entry is waiting.
     pub(crate) commit_stalled_at: Option<Moment>,
     /// Since when the thread of the state machine has been working without a result.
@@ -92,6 +94,7 @@ impl Published {
         // pause.
         let now = Moment::now();
         let age = |moment: Option<Moment>| moment.map(|at| now.since(at));
+        status.fencing_token.take_if(|_| moments.token_expires_at.is_some_and(|at| at <= now));
         status.quorum_ago = age(moments.quorum_at);
         status.state_age = age(moments.state_fresh_at);
         status.details.machine_busy_for = age(moments.machine_busy_at);

@@ -75,6 +75,7 @@ pub(crate) fn open_resources(
     if !config.settings().segmentation_offload {
         bound_socket.socket.disable_groups();
     }
+    bound_socket.socket.keep_errors();
     poll.register(bound_socket.socket.source(), SOCKET, Interest::READABLE)
         .map_err(io(format!("watch the socket of {name}")))?;
     let disk = open_storage::open(config, name)?;

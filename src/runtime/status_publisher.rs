@@ -12,6 +12,7 @@ use crate::runtime::published::{Contact, Published};
 use crate::types::ids::{NodeId, Time};
 
 use super::state_warnings::StateWarnings;
+use super::token_waits::Token;
 
 /// Minimum interval between updates of the last contacts if nothing else changes, in microseconds.
 const CONTACTS_INTERVAL_US: u64 = 1_000;
@@ -22,6 +23,8 @@ pub(super) struct StatusPublisher<'a> {
     state_warnings: StateWarnings<'a>,
     started_at: Moment,
     request_timeout_us: u64,
+    failure_timeout_us: u64,
+    token: Token,
     /// The time of the last complete update.
     last_update: Option<Time>,
     /// The version of the published members. `None` until this run has published them.
@@ -43,10 +46,17 @@ impl<'a> StatusPublisher<'a> {
             state_warnings: StateWarnings::new(&mailbox.name, config),
             started_at,
             request_timeout_us: config.settings().request_timeout_us,
+            failure_timeout_us: config.settings().failure_timeout_us,
+            token: None,
             last_update: None,
             members_version: None,
             recorded: [0; 5],
         }
+    }
+
+    /// Returns the published fencing token.
+    pub(super) fn token(&self) -> Token {
+        self.token
     }
 
     /// Publishes the current status. Must be called before replies are sent, so that the status
@@ -115,6 +125,16 @@ impl<'a> StatusPublisher<'a> {
         self.members_version = members_version;
         status.fencing_token =
             view.fencing_token().filter(|_| !engine.has_resigned()).map(|index| index.0);
+        // A state that was fresh at some time has all liveness changes up to then.
+        let up_at = view.confirmed_at(now).max(freshness.fresh_at);
+        let expires_at = up_at.map_or(Time(0), |at| at.plus(self.failure_timeout_us));
+        let expires_at = (!view.leads_alone()).then_some(expires_at);
+        moments.token_expires_at = expires_at.map(moment);
+        self.token = status.fencing_token.map(|it| (it, expires_at.unwrap_or(Time(u64::MAX))));
+        status.details.probation_ms = view.probation_us().map(|us| us / 1000);
+        if status.details.version_blockers != view.version_blockers() {
+            status.details.version_blockers = view.version_blockers().to_vec();
+        }
         // A node that applies nothing would never learn that its lock was broken.
         let stalled_at = view.disk_busy_since().into_iter().chain(engine.machine_busy_at()).min();
         let is_in_time =

@@ -10,6 +10,9 @@
 //! logged, because all important messages are repeated until they are answered. If a datagram was
 //! too long, its path also uses shorter ones from then on (`path`).
 //!
+//! The socket of a node also keeps the errors that the network reports (`error_queue`). Linux then fails
+//! the next send or receive with such an error, whichever peer it concerns. So these calls are repeated.
+//!
 //! All peers share one send buffer. If a host in the local network is switched off, Linux holds
 //! each datagram to it for up to three seconds, and the datagram keeps its space in the buffer. A
 //! few such hosts could therefore block all others. So datagrams to silent peers are dropped while
@@ -26,6 +29,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::transport::datagram_batch::{DatagramBatch, MAX_GROUP_BYTES};
 pub use crate::types::network::AddressFamilies;
+
+use super::error_queue;
 
 /// Maximum length of a datagram, and of several datagrams that are received together, in bytes.
 pub const MAX_DATAGRAM_BYTES: usize = 65_536;
@@ -44,6 +49,8 @@ const ADDRESS_IN_USE_TIMEOUT: Duration = Duration::from_millis(250);
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of errors of earlier sends that `receive` skips before it returns to its caller.
 const MAX_SKIPPED_ERRORS: usize = 64;
+/// Number of times that a send is repeated after an error that may concern an earlier datagram or this one.
+const MAX_SEND_REPETITIONS: usize = 3;
 
 /// A socket with its buffers.
 #[derive(Debug)]
@@ -55,6 +62,7 @@ pub struct DatagramSocket {
     /// The limit of `offload` at the start. `quinn-udp` reduces its limit to 1 for good if the
     /// system refuses a group. But the cause can be temporary, or concern only one route.
     max_group_len: usize,
+    keeps_errors: bool,
     received: Vec<u8>,
 }
 
@@ -124,7 +132,8 @@ fn bind_socket(
     let address = socket.local_addr()?;
     let received = vec![0; RECEIVE_BUFFERS * MAX_DATAGRAM_BYTES];
     let max_group_len = offload.as_ref().map_or(1, UdpSocketState::max_gso_segments);
-    let socket = DatagramSocket { socket, families, offload, max_group_len, received };
+    let socket =
+        DatagramSocket { socket, families, offload, max_group_len, keeps_errors: false, received };
     Ok(BoundSocket {
         socket,
         address,
@@ -206,6 +215,41 @@ impl DatagramSocket {
         Ok(DatagramSocket { socket, offload, received: Vec::new(), ..*self })
     }
 
+    /// Lets the system keep the errors of the network, if it can. The owner must then call `take_errors`
+    /// after each error event, because they fill the receive buffer.
+    pub fn keep_errors(&mut self) {
+        self.keeps_errors = error_queue::enable(&self.socket);
+    }
+
+    pub fn keeps_errors(&self) -> bool {
+        self.keeps_errors
+    }
+
+    /// Calls `on_closed` with the address and the start of each datagram that has met a closed port.
+    /// Returns whether there may be more errors.
+    pub fn take_errors(&self, mut on_closed: impl FnMut(SocketAddr, &[u8])) -> bool {
+        (0..MAX_SKIPPED_ERRORS).all(|_| error_queue::take(&self.socket, &mut on_closed))
+    }
+
+    /// Repeats a send that has failed with the error of an earlier datagram. The system never refuses a
+    /// connection for the current one.
+    fn repeating(&self, send: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let mut repetitions = 0;
+        loop {
+            let Err(error) = send() else { return Ok(()) };
+            let limit = match error.kind() {
+                ErrorKind::Interrupted => continue,
+                ErrorKind::ConnectionRefused => MAX_SKIPPED_ERRORS,
+                _ if SendError::of(&error) == SendError::Full => 0,
+                _ => MAX_SEND_REPETITIONS,
+            };
+            if !self.keeps_errors || repetitions >= limit {
+                return Err(error);
+            }
+            repetitions += 1;
+        }
+    }
+
     /// Returns the kinds of addresses that the socket can send to.
     pub fn families(&self) -> AddressFamilies {
         self.families
@@ -270,7 +314,7 @@ impl DatagramSocket {
             segment_size: Some(length),
             src_ip: None,
         };
-        match offload.try_send((&self.socket).into(), &transmit) {
+        match self.repeating(|| offload.try_send((&self.socket).into(), &transmit)) {
             Ok(()) => Ok(true),
             Err(error) => match SendError::of(&error) {
                 SendError::TooLong | SendError::Other => Ok(false),
@@ -281,13 +325,7 @@ impl DatagramSocket {
 
     /// Sends a single datagram.
     pub fn send_one(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        loop {
-            match self.socket.send_to(datagram, self.families.mapped(to)) {
-                Ok(_) => return Ok(()),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
+        self.repeating(|| self.socket.send_to(datagram, self.families.mapped(to)).map(drop))
     }
 
     /// Receives the next datagrams and calls `process` for each, with its source address. Returns
@@ -302,6 +340,7 @@ impl DatagramSocket {
                 Ok(has_more) => return Ok(has_more),
                 Err(error) if is_ignorable(&error) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
+                Err(error) if self.keeps_errors && is_from_network(&error) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -337,6 +376,12 @@ impl DatagramSocket {
         }
         Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS)
     }
+}
+
+/// Returns whether Linux uses this error for a message of the network: `ENONET`, `EPROTO`, `EMSGSIZE`,
+/// `ENOPROTOOPT`, `EOPNOTSUPP`, `EHOSTDOWN` or `EACCES`.
+fn is_from_network(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(64 | 71 | 90 | 92 | 95 | 112 | 13))
 }
 
 /// Returns whether an error concerns an earlier send, or an interrupted system call. Some systems
@@ -588,6 +633,24 @@ mod tests {
         }
         assert!(send(&mut a, b.address, &[b"somebody".to_vec()]).is_empty());
         assert_eq!(received(&mut b, 1), [b"somebody"]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_closed_port_is_reported_and_costs_no_datagram_to_another_peer() {
+        for own in ["127.0.0.1:0", "[::]:0"] {
+            let Ok(mut a) = bind(own.parse().unwrap()) else { continue };
+            let (mut b, gone) = (bind(any_port()).unwrap(), bind(any_port()).unwrap().address);
+            a.socket.keep_errors();
+            for count in [1, 5] {
+                assert!(send(&mut a, gone, &[b"nobody".to_vec()]).is_empty());
+                assert!(send(&mut a, b.address, &vec![b"somebody".to_vec(); count]).is_empty());
+                assert_eq!(received(&mut b, count).len(), count);
+            }
+            let mut closed = Vec::new();
+            assert!(!a.socket.take_errors(|to, quote| closed.push((to, quote.to_vec()))));
+            assert_eq!(closed, [(gone, b"nobody".to_vec()), (gone, b"nobody".to_vec())]);
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::lock::Lock;
 use super::map::Map;
 use super::operation::Operation;
 use super::queue::Queue;
+use super::shards::Shards;
 use super::transaction::Transaction;
 
 /// A shorter lease would end before the client can renew it.
@@ -152,6 +153,12 @@ impl SharedClient {
     /// Returns the lock with this name.
     pub fn lock(&self, name: impl Into<String>) -> Lock {
         Lock::new(self.0.clone(), name.into().into())
+    }
+
+    /// Returns a way to take part in the work with this name, which has `count` parts. Call it once in
+    /// each process, with the same count of at most [`MAX_SHARDS`](super::MAX_SHARDS). Needs feature level 4.
+    pub fn shards(&self, name: impl Into<String>, count: u32) -> Shards {
+        Shards::new(self.0.clone(), name.into().into(), count)
     }
 
     /// Starts a transaction over the structures of this cluster.

@@ -4,8 +4,6 @@ use std::fmt;
 
 use crate::{CloseError, RequestError};
 
-use super::format::{Fate, Revocation};
-
 /// An error of a map, a counter, a queue, a lock or a transaction.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -55,25 +53,6 @@ pub enum Loss {
     Watchdog,
     /// This process has released it, or has ended its node or its remote client.
     Ended,
-}
-
-impl Loss {
-    pub(super) fn of(fate: Fate) -> Option<Loss> {
-        match fate {
-            Fate::Exists(exists) => (!exists).then_some(Loss::Outage),
-            Fate::Revoked(cause) => Some(cause.into()),
-        }
-    }
-}
-
-impl From<Revocation> for Loss {
-    fn from(cause: Revocation) -> Loss {
-        match cause {
-            Revocation::Broken => Loss::Broken,
-            Revocation::TakenOver => Loss::TakenOver,
-            Revocation::Removed => Loss::Removed,
-        }
-    }
 }
 
 impl fmt::Display for Loss {

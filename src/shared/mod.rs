@@ -30,6 +30,7 @@
 // - Locks, jobs and held keys are claims. The `claimant` makes all decisions about them, without I/O.
 //   The `keeper` sends its requests, and `claimer` has the futures and guards of the program.
 //   `attention` notices a call for which nobody waits.
+// - `shards` divides work with locks and held keys.
 // - `tests` runs `state` and `claimant` with faults.
 
 mod attention;
@@ -49,6 +50,7 @@ mod map;
 mod operation;
 mod queue;
 mod reply;
+mod shards;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -68,5 +70,6 @@ pub use self::lock::{Lock, LockGuard};
 pub use self::map::{HeldKey, Map, Prefix};
 pub use self::operation::Operation;
 pub use self::queue::{Job, Queue, SetAsideJob};
+pub use self::shards::{MAX_SHARDS, Shard, Shards};
 pub use self::state::Shared;
 pub use self::transaction::{Committed, Held, Transaction};

@@ -7,8 +7,9 @@ use serde::de::DeserializeOwned;
 use crate::RequestError;
 use crate::types::encoding::output::Output;
 
-use super::error::Error;
+use super::error::{Error, Loss};
 use super::format::{self, Refusal, refusal};
+use super::format::{Fate, Revocation};
 
 /// Reads the reply to a command. Returns `None` if the command names a session that has ended.
 pub(super) fn of_command<T: DeserializeOwned>(reply: &Output) -> Result<Option<T>, Error> {
@@ -51,4 +52,23 @@ pub(super) fn invalid_reply(reason: impl std::fmt::Display) -> Error {
 /// Rounds up, so that a period never ends early.
 pub(super) fn millis(period: Duration) -> u64 {
     period.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
+}
+
+impl Loss {
+    pub(super) fn of(fate: Fate) -> Option<Loss> {
+        match fate {
+            Fate::Exists(exists) => (!exists).then_some(Loss::Outage),
+            Fate::Revoked(cause) => Some(cause.into()),
+        }
+    }
+}
+
+impl From<Revocation> for Loss {
+    fn from(cause: Revocation) -> Loss {
+        match cause {
+            Revocation::Broken => Loss::Broken,
+            Revocation::TakenOver => Loss::TakenOver,
+            Revocation::Removed => Loss::Removed,
+        }
+    }
 }

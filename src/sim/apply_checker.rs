@@ -4,6 +4,7 @@
 //! record their entries and results in one `ApplyHistory`. The history determines from the
 //! committed log which commands must be applied, independently of the real implementation.
 
+use std::any::{Any, TypeId, type_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
@@ -17,7 +18,7 @@ use serde_json::Value;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::state_machine::sealed::Internal;
-use crate::api::state_machine::{StateMachine, StateView, Undecodable};
+use crate::api::state_machine::{CommandCheck, ReadResult, StateMachine, StateView, Undecodable};
 use crate::api::status;
 use crate::api::watch::{Topic, Watch};
 use crate::sim::checker::{Property, PropertyResult, broken, ensure};
@@ -105,6 +106,7 @@ pub(super) struct ApplyHistory {
 #[derive(Clone, Debug, PartialEq)]
 enum Notification {
     Liveness(String, status::Liveness),
+    Tags(String, BTreeMap<String, String>),
     Tick(Duration),
 }
 
@@ -114,6 +116,7 @@ impl Notification {
             Notification::Liveness(member, liveness) => {
                 machine.on_liveness_change(member, *liveness);
             }
+            Notification::Tags(member, tags) => machine.on_member_tags(member, tags),
             Notification::Tick(time) => machine.on_tick(*time, index),
         }
     }
@@ -320,7 +323,7 @@ impl ApplyHistory {
         let ticks = self.notifications.range(..=index).rev().flat_map(|(at, notifications)| {
             notifications.iter().filter_map(move |notification| match notification {
                 Notification::Tick(time) => Some((*at, *time)),
-                Notification::Liveness(..) => None,
+                Notification::Liveness(..) | Notification::Tags(..) => None,
             })
         });
         let known = ticks.into_iter().next().unwrap_or_default();
@@ -461,6 +464,8 @@ impl RecordingStateMachine {
     }
 }
 
+// A function that the trait gets must not keep its default here by mistake.
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for RecordingStateMachine {
     fn apply(&mut self, entry: &Entry) -> Value {
         let order_result = self.apply_history.lock().check_order(&self.node, entry, self.last);
@@ -480,6 +485,35 @@ impl StateMachine for RecordingStateMachine {
         value
     }
 
+    fn apply_entry(&mut self, entry: &Entry, _: Internal) -> Result<Output, BoxError> {
+        Ok(Output::Json(self.apply(entry)))
+    }
+
+    /// Invalid commands must reach `apply`, which reports them.
+    fn command_check(&self, _: Internal) -> Option<CommandCheck> {
+        None
+    }
+
+    fn read(&self, query: &Value, may_wait: bool, _: Internal) -> ReadResult {
+        Ok(match may_wait {
+            true => self.watch(query)?.into_output(),
+            false => Ok(Output::Json(self.query(query))),
+        })
+    }
+
+    fn machine_type(&self, _: Internal) -> (TypeId, &'static str) {
+        (TypeId::of::<Self>(), type_name::<Self>())
+    }
+
+    fn parts(&self, _: Internal) -> Vec<&dyn Any> {
+        Vec::new()
+    }
+
+    /// The snapshot is compared instead, because it also contains `last`.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
     fn on_liveness_change(&mut self, member: &str, liveness: status::Liveness) {
         let result = ApplyHistory::check_liveness(&self.node, member, liveness, self.last);
         self.last = self.last.max(liveness.index);
@@ -489,6 +523,13 @@ impl StateMachine for RecordingStateMachine {
         apply_history.record_notification(notification, liveness.index);
         drop(apply_history);
         self.machine.on_liveness_change(member, liveness);
+    }
+
+    /// The call has no index. It is repeated directly after the last entry or notification.
+    fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
+        let notification = Notification::Tags(member.to_string(), tags.clone());
+        self.apply_history.lock().record_notification(notification, self.last);
+        self.machine.on_member_tags(member, tags);
     }
 
     fn on_tick(&mut self, time: Duration, index: u64) {

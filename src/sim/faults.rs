@@ -45,6 +45,11 @@ pub struct Faults {
     pub duplicate_permille: u32,
     /// Rate of datagrams that are corrupted: bits are flipped, or bytes are removed or added.
     pub corrupt_permille: u32,
+    /// Rate of datagrams to a stopped node that its host answers with "port unreachable".
+    pub closed_port_permille: u32,
+    /// Rate of all other datagrams with this answer, as from a firewall. They may arrive nevertheless.
+    /// Unless this is 0, some links that are cut also give it for each datagram.
+    pub false_closed_port_permille: u32,
     /// Rate of requests with a [timeout](crate::Request::within) of their own, of up to a second.
     pub short_timeout_permille: u32,
     /// Maximum pause between two steps of a node. Datagrams queue up during the pause.
@@ -181,6 +186,8 @@ impl Faults {
         loss_permille: 0,
         duplicate_permille: 0,
         corrupt_permille: 0,
+        closed_port_permille: 0,
+        false_closed_port_permille: 0,
         short_timeout_permille: 0,
         max_pause: Duration::ZERO,
         max_write: Duration::ZERO,
@@ -268,6 +275,8 @@ impl Faults {
         faults.joins = *rng.pick(&[0, 0, 0, 4]);
         faults.priorities = *rng.pick(&[0, 0, 0, 3]);
         faults.remote_client_faults = *rng.pick(&[0, 6, 12, 24]);
+        faults.closed_port_permille = *rng.pick(&[0, 100, 1_000]);
+        faults.false_closed_port_permille = *rng.pick(&[0, 0, 5, 200, 1_000]);
         faults
     }
 

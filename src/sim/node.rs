@@ -45,6 +45,8 @@ pub(super) const MAX_STEPS_WITHOUT_SLEEP: u32 = 1_000;
 /// An input that waits for the next step of the node.
 pub(super) enum NodeEvent {
     Datagram(Vec<u8>),
+    /// The address and the start of a datagram.
+    PortClosed(SocketAddr, Vec<u8>),
     Request(u64, Request),
     Written(WriteNumber),
     Saved,
@@ -188,6 +190,7 @@ impl RunningNode {
         for input in self.inputs.drain(..) {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
+                NodeEvent::PortClosed(to, quote) => self.engine.port_closed(to, &quote, time),
                 NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
                 NodeEvent::Written(number) => self.engine.written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
@@ -211,7 +214,7 @@ impl RunningNode {
         let cluster = self.engine.cluster();
         let is_only_voter = cluster.members().is_none_or(|members| members.voters().count() < 2);
         let quorum_at = cluster.quorum_at(self.clock.shows(now)).filter(|_| !is_only_voter);
-        let peer_contacts = cluster.peers().iter().filter_map(|peer| peer.heard_at);
+        let peer_contacts = cluster.peers().iter().filter_map(|peer| peer.contact.heard_at);
         let last_contact = quorum_at.into_iter().chain(peer_contacts).max().unwrap_or_default();
         ensure(&CONTACT, last_contact <= self.last_arrival, || {
             format!(

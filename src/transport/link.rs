@@ -18,9 +18,10 @@ use super::channel::{ChannelReceiver, ChannelSender, QueueState};
 use super::crypto::DatagramSealer;
 use super::datagram_batch::{DatagramBatch, MAX_GROUP_BYTES};
 use super::datagram_writer::{DatagramWriter, SendContext};
-use super::frame::{DatagramFrame, Header};
+use super::frame::{DatagramFrame, Header, peek_header};
 use super::grouping::GroupCheck;
 use super::path::DatagramLimits;
+use super::recent::RecentDatagrams;
 use super::{DatagramPart, decode_part};
 
 /// Maximum number of probes that are answered in one flush.
@@ -94,6 +95,8 @@ pub(super) struct Link {
     lost_at: Option<Time>,
     /// Received probes that have not been answered yet.
     probes: Vec<u64>,
+    /// The first datagram of each flush.
+    recent: RecentDatagrams,
 }
 
 /// An unordered message that a congested link sends a second time.
@@ -333,6 +336,7 @@ impl Transport {
             let has_group = || self.has_offload && batch.as_ref().is_some_and(has_group);
             let round = link.group_check.poll(has_group, link.writer.path.bytes(), now);
             if let Some(mut batch) = batch {
+                link.recent.on_sent(&batch.buffers.bytes, now);
                 batch.allows_groups = link.group_check.allows_groups();
                 batches.push(batch);
             }
@@ -382,6 +386,18 @@ impl Transport {
         }
     }
 
+    /// Returns the receiver of the datagram that starts with these bytes, if this node has recently sent
+    /// it to this address.
+    pub fn receiver_of(
+        &self,
+        address: SocketAddr,
+        quote: &[u8],
+        now: Time,
+    ) -> Option<NodeInstance> {
+        let header = peek_header(quote).filter(|header| header.from == self.own)?;
+        self.links[self.find_link(address)?].recent.contains(quote, now).then_some(header.to)
+    }
+
     /// Returns the changes of paths since the last call.
     pub fn take_path_events(&mut self) -> Vec<PathEvent> {
         std::mem::take(&mut self.path_events)
@@ -410,6 +426,7 @@ impl Link {
             group_check: GroupCheck::default(),
             lost_at: None,
             probes: Vec::new(),
+            recent: RecentDatagrams::default(),
             writer,
         }
     }

@@ -21,6 +21,7 @@
 //! - `crypto` encrypts and authenticates datagrams. Without a secret it adds a checksum.
 //! - `round_trip` measures the round trip time, and determines how long to wait for an answer.
 //! - `path` measures how long the datagrams on a path may be.
+//! - `recent` recognizes a sent datagram in an error of the network.
 //! - `grouping` finds out whether a path drops datagrams that the system sends together.
 //!
 //! Nothing here performs I/O or reads the clock. The time is an argument, and output is returned as
@@ -43,6 +44,7 @@ pub mod frame;
 mod grouping;
 pub mod link;
 pub mod path;
+mod recent;
 mod round_trip;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod testing;

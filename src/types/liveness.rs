@@ -49,7 +49,7 @@ pub struct LivenessEntry {
     /// The node instance that went up or down.
     pub instance: NodeInstance,
     pub up: bool,
-    /// How often in a row the member went down soon after it had come up.
+    /// How often in a row the member failed soon after it had come up.
     pub relapses: u8,
     /// Whether the instance is down because it has stopped or restarted.
     pub has_stopped: bool,
@@ -80,7 +80,7 @@ pub struct MemberLiveness {
     pub up: bool,
     /// The index of the entry that decided this.
     pub index: Index,
-    /// How often in a row it went down soon after it had come up.
+    /// How often in a row it failed soon after it had come up.
     pub relapses: u8,
 }
 
@@ -91,6 +91,13 @@ impl MemberLiveness {
         let was_up_long = up_since.is_none_or(|at| now.since(at) > timeout_us << MAX_RELAPSES);
         let relapses = if was_up_long { 0 } else { (self.relapses + 1).min(MAX_RELAPSES) };
         LivenessEntry::new(self.instance, false, relapses)
+    }
+
+    /// Returns for how long this instance must answer until the member is up again, in microseconds.
+    /// A new instance has no such time, unless the former ones have failed again and again.
+    pub fn probation_us(&self, instance: NodeInstance, timeout_us: u64) -> u64 {
+        let is_new = self.relapses == 0 && self.instance != instance;
+        if is_new { 0 } else { timeout_us << self.relapses.min(MAX_RELAPSES) }
     }
 }
 

@@ -562,3 +562,35 @@ fn a_named_cluster_whose_files_name_one_voter_reports_a_split() {
     cluster.restart(0);
     until("the split", || matches!(cluster.status_of(0).health(), Health::Split { .. }));
 }
+
+#[test]
+fn workers_remove_themselves_at_the_same_time() {
+    let cluster = accepting(json!({"request_timeout_ms": 30_000})).start();
+    let names = ["w0", "w1", "w2", "w3"];
+    let workers = names.map(|name| start_worker(&cluster, 0, name, address()));
+    until("all to rejoin", || workers.iter().all(|it| it.check_committed_entry().has_rejoined()));
+    let leave =
+        |(worker, name): (&RaftNode, _)| worker.client_request(Request::remove_member(name));
+    for removal in Vec::from_iter(workers.iter().zip(names).map(leave)) {
+        removal.unwrap().wait().unwrap();
+    }
+    until("the removals", || cluster.status_of(0).members.len() == 3);
+}
+
+#[test]
+fn a_stopped_worker_is_named_as_the_blocker_of_a_version_and_an_old_one_fails() {
+    let keys = json!({"accept_joins": true});
+    let mut cluster = ClusterBuilder::voters(1).keys(keys).durable().start();
+    let old = worker_config(&cluster, 0, "late", address());
+    let worker = start_worker(&cluster, 0, "stopped", address());
+    ask(&worker, Request::until_up());
+    worker.stop();
+    cluster.drop_node(0);
+    cluster.configs[0] = cluster.configs[0].clone().program_version(2);
+    cluster.restart(0);
+    until("the blocker", || cluster.status_of(0).version_blockers() == ["stopped"]);
+    ask(cluster.node(0), Request::remove_member("stopped"));
+    until("version 2", || cluster.status_of(0).program_version == 2);
+    let error = crate::common::request_error(&start(old, "late"), Request::until_ended());
+    assert!(error.to_string().contains("this worker has program version 0"), "{error}");
+}

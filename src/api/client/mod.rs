@@ -90,6 +90,8 @@ pub(crate) enum RequestKind {
     Change(Box<ConfChange>),
     /// A comparison of the states of all nodes.
     Compare,
+    /// A wait for a state of the node that receives it.
+    Until(NodeCondition),
     /// An invalid request, and why it is invalid.
     Invalid { reason: String },
 }
@@ -107,6 +109,24 @@ pub(crate) enum StateQuery {
     Condition(Arc<dyn StateReader>),
     /// A query as JSON that is checked after each change of its topic, until it has an answer.
     Watch(Arc<[u8]>),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum NodeCondition {
+    Up,
+    /// The node no longer has this fencing token.
+    Down(u64),
+    End,
+}
+
+impl fmt::Display for NodeCondition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            NodeCondition::Up => f.write_str("Request::until_up()"),
+            NodeCondition::Down(token) => write!(f, "Request::until_down({token})"),
+            NodeCondition::End => f.write_str("Request::until_ended()"),
+        }
+    }
 }
 
 impl StateQuery {
@@ -254,7 +274,7 @@ impl Request {
                 Some(RequestLabel::Command)
             }
             RequestKind::Read { query, .. } if query.may_wait() => None,
-            RequestKind::Compare => None,
+            RequestKind::Compare | RequestKind::Until(_) => None,
             RequestKind::Read { .. } => Some(RequestLabel::Read),
             RequestKind::Change(_) => Some(RequestLabel::Change),
         }
@@ -269,7 +289,10 @@ impl Request {
             RequestKind::Read { query: StateQuery::Json(json), .. } => json.len(),
             RequestKind::Read { query: StateQuery::Watch(json), .. } => json.len(),
             // Functions have no size. Ids, names and addresses have limits of their own.
-            RequestKind::Read { .. } | RequestKind::Change(_) | RequestKind::Compare => 0,
+            RequestKind::Read { .. }
+            | RequestKind::Change(_)
+            | RequestKind::Compare
+            | RequestKind::Until(_) => 0,
             RequestKind::Invalid { reason } => {
                 return Err(RequestError::Invalid { reason: reason.clone() });
             }
@@ -424,6 +447,27 @@ impl Request {
         Request::from_kind(Ok(RequestKind::Compare))
     }
 
+    /// Waits until this node has a [fencing token](crate::Status::fencing_token), which is the value of
+    /// the reply. [`FaultInjector`](crate::FaultInjector) has an example.
+    ///
+    /// Like the next two requests, it has no time limit without [`within`](Request::within). It ends with
+    /// an error if the node stops, fails, is removed, or has to replace its log. A remote client refuses it.
+    pub fn until_up() -> Request {
+        Request::from_kind(Ok(RequestKind::Until(NodeCondition::Up)))
+    }
+
+    /// Waits until the cluster may have marked this node down, so that its
+    /// [fencing token](crate::Status::fencing_token) is no longer this one.
+    pub fn until_down(token: u64) -> Request {
+        Request::from_kind(Ok(RequestKind::Until(NodeCondition::Down(token))))
+    }
+
+    /// Waits until this node ends. The result is always an error, such as [`RequestError::Failed`] with
+    /// the reason, or [`RequestError::Stopped`].
+    pub fn until_ended() -> Request {
+        Request::from_kind(Ok(RequestKind::Until(NodeCondition::End)))
+    }
+
     fn add(name: String, address: NodeAddress, voter: bool) -> Request {
         // The conversions normalize an address that the caller has built from a variant.
         let address = match address {
@@ -477,6 +521,7 @@ impl Request {
                 "a membership change or leadership transfer cannot have a request id".to_string()
             }
             (RequestKind::Compare, _) => "a comparison cannot have a request id".to_string(),
+            (RequestKind::Until(_), _) => "a wait cannot have a request id".to_string(),
             (RequestKind::Invalid { .. }, _) => return self,
         };
         self.kind = RequestKind::Invalid { reason };
@@ -601,6 +646,7 @@ impl fmt::Debug for Request {
                 ConfChange::Transfer { to } => write!(f, "Request::transfer_leadership({to:?})"),
             },
             RequestKind::Compare => f.write_str("Request::compare_states()"),
+            RequestKind::Until(condition) => write!(f, "{condition}"),
             RequestKind::Invalid { reason } => write!(f, "Request::invalid({reason:?})"),
         }
     }
@@ -655,6 +701,7 @@ mod tests {
             RequestKind::Read { query, .. } => panic!("{query:?}"),
             RequestKind::Change(conf_change) => panic!("{conf_change:?}"),
             RequestKind::Compare => panic!("a comparison"),
+            RequestKind::Until(condition) => panic!("{condition}"),
             RequestKind::Invalid { reason } => panic!("{reason}"),
         }
     }

@@ -45,6 +45,7 @@ use serde_json::{Map, Value, json};
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, Error, RequestError};
 use crate::api::event::{Event, EventBus};
+use crate::api::faults::FaultInjector;
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::IntoStateMachine;
 use crate::threads::program_log::{self, Fields};
@@ -147,6 +148,7 @@ pub(super) struct SharedConfig {
     /// The nodes of `join_as`. They are learners in `settings`, but other nodes ignore them.
     workers: BTreeSet<String>,
     event_bus: Arc<EventBus>,
+    faults: FaultInjector,
     /// The sockets that reserve the ports of `Config::local`, by the name of the node.
     reserved_ports: Arc<Mutex<BTreeMap<String, UdpSocket>>>,
 }
@@ -666,6 +668,12 @@ impl Config {
         self.inner.event_bus.subscribe()
     }
 
+    /// Returns the handle with which a test crashes nodes and cuts their links. It reaches the same nodes
+    /// as [`events`](Config::events).
+    pub fn faults(&self) -> &FaultInjector {
+        &self.inner.faults
+    }
+
     /// Returns an error if the config has only addresses. The names cannot show this, because a file
     /// may name each node after its address.
     fn check_has_names(&self) -> Result<(), Error> {
@@ -847,6 +855,7 @@ impl Config {
             listen: BTreeMap::new(),
             workers: BTreeSet::new(),
             event_bus: Arc::default(),
+            faults: FaultInjector::default(),
             reserved_ports: Arc::default(),
         };
         Config { inner: Arc::new(inner) }

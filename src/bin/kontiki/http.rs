@@ -9,7 +9,6 @@ use oxhttp::model::header::{ALLOW, CONTENT_TYPE};
 use oxhttp::model::{Body, Method, Request, Response, StatusCode};
 
 use crate::output::{Outcome, clean};
-use crate::status::has_rejoined;
 
 /// Each connection has a thread and two file descriptors. Further ones wait, so that descriptors
 /// remain for the log of the node.
@@ -47,7 +46,7 @@ fn respond(request: &Request<Body>, nodes: &[RaftNode]) -> Response<Body> {
         }
         "/livez" => probe(|status| status.health().is_alive()),
         "/readyz" => probe(|status| status.health().is_ready()),
-        "/rejoined" => probe(has_rejoined),
+        "/rejoined" => probe(Status::has_rejoined),
         "/metrics" => (StatusCode::OK, prometheus(&statuses)),
         _ => (StatusCode::NOT_FOUND, "try /livez, /readyz, /rejoined or /metrics\n".to_string()),
     };

@@ -138,6 +138,14 @@ fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
              of a majority. `kontiki compare` and the log name them"
         ));
     }
+    let mut blockers = statuses.values().flatten().map(Status::version_blockers);
+    if let Some(names) = blockers.find(|names| !names.is_empty()) {
+        notes.push(format!(
+            "The version of the cluster cannot rise, because these members are older or do not \
+             answer: {}. Upgrade, start or remove them",
+            names.join(", ")
+        ));
+    }
     notes.push(summary(statuses));
     fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
 }
@@ -169,14 +177,6 @@ fn summary(statuses: &Statuses) -> String {
     format!("{} leads. The cluster survives {failures}{}", leader.node, reason.unwrap_or_default())
 }
 
-/// Returns whether another member may stop. A learner only has to be ready.
-pub fn has_rejoined(status: &Status) -> bool {
-    // A voter that has lost its log is a learner for a moment, but then it is not ready.
-    let is_learner = status.role == Role::Learner
-        && status.members.iter().any(|it| it.node_id == Some(status.node_id));
-    if is_learner { status.health().is_ready() } else { status.has_rejoined() }
-}
-
 /// Checks the condition for this node or for all members. The error describes the first that fails.
 fn check(statuses: &Statuses, condition: Condition, name: Option<&str>) -> Result<(), String> {
     let check_node = |name: &str| {
@@ -186,7 +186,7 @@ fn check(statuses: &Statuses, condition: Condition, name: Option<&str>) -> Resul
         match condition {
             Condition::Leader if status.role == Role::Leader => Ok(()),
             Condition::Leader => Err(format!("{name} does not lead ({}, {health})", status.role)),
-            Condition::Rejoined if has_rejoined(status) => Ok(()),
+            Condition::Rejoined if status.has_rejoined() => Ok(()),
             _ if !health.is_ready() => Err(format!("{name} is not ready ({health})")),
             Condition::Ready => Ok(()),
             Condition::Rejoined => Err(format!(

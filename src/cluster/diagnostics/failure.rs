@@ -22,6 +22,8 @@ pub enum Failure {
     LogObsolete(ObsoleteLog),
     /// The cluster was upgraded to versions that this node does not support.
     UnsupportedVersions { cluster: ClusterVersions, own: SupportedVersions },
+    /// A member has refused this worker because of its versions.
+    TooOldToJoin { member: String, theirs: ClusterVersions, own: ClusterVersions },
     /// At the start of this node, the state machine had applied the entries up to `applied`. But
     /// `new_entry` is one of them, and was appended later. So the state belongs to another log.
     MachineAhead { applied: Index, new_entry: Index },
@@ -83,6 +85,13 @@ impl fmt::Display for Failure {
                 "the cluster uses feature level {}, and this version of Kontiki supports {}: use \
                  the version that the other nodes use",
                 cluster.features, own.features
+            ),
+            Failure::TooOldToJoin { member, theirs, own } => write!(
+                f,
+                "the cluster needs a newer program or library: this worker has program version {} \
+                 and feature level {}, and {member} has {} and {}. Start the version that the \
+                 members use",
+                own.program, own.features, theirs.program, theirs.features
             ),
             Failure::MachineAhead { applied, new_entry } => write!(
                 f,

@@ -129,10 +129,13 @@ impl Diagnostics {
         let newest = cx.peers.newest_hint(cx.last_entry(), |_, _| true);
         let Some(members) = newest.or(cx.members()) else { return };
         let (own, is_empty) = (&cx.config.own.name, cx.raft.hard_state().cluster.is_none());
-        let is_inside = |peer: &Peer| peer.verified.is_some() && peer.cluster == members.cluster;
+        let is_inside =
+            |peer: &Peer| peer.verified.is_some() && peer.profile.cluster == members.cluster;
         let has_lost_log = |voter: &&Member| {
             let node_id = match cx.peers.by_name(&voter.name) {
-                Some(peer) => peer.verified.filter(|_| peer.is_uninitialized || is_inside(peer)),
+                Some(peer) => {
+                    peer.verified.filter(|_| peer.profile.is_uninitialized || is_inside(peer))
+                }
                 None => Some(cx.raft.me()).filter(|_| is_empty && voter.name == *own),
             };
             node_id.is_some_and(|it| voter.node_id != Some(it.node_id))
@@ -213,7 +216,8 @@ pub fn majority_lost(cx: &Context) -> Option<Vec<String>> {
 /// Returns the voters without a log in `members`, if the remaining ones are no majority.
 fn lost_majority_in(cx: &Context, members: &Membership) -> Option<Vec<String>> {
     let gone = |member: &&Member| {
-        let ours = |peer: &&Peer| peer.is_uninitialized || peer.cluster == members.cluster;
+        let ours =
+            |peer: &&Peer| peer.profile.is_uninitialized || peer.profile.cluster == members.cluster;
         let peer = cx.peers.by_name(&member.name).filter(ours);
         let instance = peer.and_then(|peer| peer.verified);
         instance.is_some_and(|instance| member.node_id != Some(instance.node_id))

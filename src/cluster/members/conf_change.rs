@@ -29,6 +29,7 @@
 //! finds out whether they were carried out (*Reviewing*, `permits`). So each request is carried out
 //! at most once.
 
+use crate::cluster::handover::Handover;
 use crate::cluster::peers::{Peer, PeerTable};
 use crate::cluster::wire::message::{
     ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Permit,
@@ -89,8 +90,8 @@ pub enum Stage {
     Verifying { since: Time },
     /// The entry at this index contains the new membership, and has to be committed.
     Appended(Index),
-    /// The next leader receives the rest of the log, and is then asked to start an election.
-    Transferring(Transfer),
+    /// The `handover` to this voter has started.
+    Transferring(NodeId),
 }
 
 /// The result of receiving a request.
@@ -124,10 +125,11 @@ pub enum ConfChangeStep {
     Append(Membership),
     /// Start to verify the new node later, when its host name was looked up.
     AwaitLookup,
-    /// Start to transfer the leadership. Accept no proposals in the meantime.
-    Transfer(Transfer),
-    /// Ask the next leader to start an election.
-    AskToLead(Transfer),
+    /// Start a `handover`.
+    Transfer {
+        to: NodeId,
+        ends_at: Time,
+    },
     /// Wait until the new voter has caught up, without blocking other requests.
     AwaitPromotion,
 }
@@ -137,27 +139,20 @@ pub struct LeaderView<'a> {
     pub name: &'a str,
     pub term: Term,
     pub commit_index: Index,
-    pub last_index: Index,
     pub members: &'a Membership,
     /// Whether the leader may append another membership now.
     pub may_change_members: bool,
-    /// Whether the leader is already transferring its leadership.
-    pub is_transferring: bool,
+    pub handover: &'a Handover,
     /// Returns whether a majority of the voters in this membership has stored the log up to this
     /// index, has answered a message that was sent after this time, and is still in contact.
     pub reaches_majority: &'a dyn Fn(&Membership, Index, Time) -> bool,
     /// Returns up to which index this node has stored the log, or `None` if it has not recently
     /// answered the leader.
     pub stored_index: &'a dyn Fn(NodeId) -> Option<Index>,
-    /// Returns from when this node may be asked to start an election: now, or later if the leader
-    /// has just asked another voter.
-    pub earliest_transfer_at: &'a dyn Fn(NodeId) -> Time,
     /// Returns the round trip time to this node in microseconds, if it is known.
     pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
     /// Returns whether the leader has a state machine, and this node has none.
     pub lacks_machine: &'a dyn Fn(NodeId) -> bool,
-    /// The interval between heartbeats in microseconds.
-    pub heartbeat_us: u64,
     /// The shortest election timeout in microseconds.
     pub election_timeout_us: u64,
     /// The time within which a running member answers, in microseconds. It adapts to long round
@@ -176,10 +171,7 @@ impl AcceptedConfChange {
 
     /// Returns the node that sent the request, and the reply with this outcome.
     pub fn reply(&self, outcome: ConfChangeOutcome) -> (NodeInstance, ConfChangeReply) {
-        let may_have_effect = matches!(
-            self.stage,
-            Stage::Appended(_) | Stage::Transferring(Transfer { asked_at: Some(_), .. })
-        );
+        let may_have_effect = matches!(self.stage, Stage::Appended(_));
         let is_reviewed = matches!(self.stage, Stage::Reviewing(_));
         match outcome {
             ConfChangeOutcome::Done { .. } => {
@@ -252,26 +244,11 @@ impl LeaderConfChanges {
         }
     }
 
-    /// Returns the next leader if the pending request is a leadership transfer that has started.
-    pub fn started_transfer(&self) -> Option<NodeId> {
-        match self.pending.as_ref()?.stage {
-            Stage::Transferring(transfer) => Some(transfer.to),
-            _ => None,
-        }
-    }
-
     /// Returns when to continue the pending request, if there is no other event.
-    pub fn deadline(&self, heartbeat_us: u64) -> Option<Time> {
-        let pending = self.pending.as_ref()?;
-        let times = match pending.stage {
-            Stage::Verifying { since } => [Some(since.plus(VERIFICATION_TIMEOUT_US)), None],
-            Stage::Transferring(Transfer { asked_at, ends_at, .. }) => {
-                [asked_at.map(|at| at.plus(heartbeat_us)), Some(ends_at)]
-            }
-            Stage::Reviewing(_) | Stage::Waiting | Stage::Appended(_) => [None, None],
-        };
-        // After these times, the request only waits for other events.
-        times.into_iter().flatten().filter(|at| *at > self.waited_at).min()
+    pub fn deadline(&self) -> Option<Time> {
+        let Stage::Verifying { since } = self.pending.as_ref()?.stage else { return None };
+        // After this time, the request only waits for other events.
+        Some(since.plus(VERIFICATION_TIMEOUT_US)).filter(|at| *at > self.waited_at)
     }
 
     /// Returns the next step of the pending request. The caller carries it out and then enters the
@@ -289,12 +266,12 @@ impl LeaderConfChanges {
             (_, Stage::Reviewing(permit)) => {
                 pending.review(permit, self.last_transfer_permit, leader)
             }
-            (_, Stage::Waiting) if leader.is_transferring => ConfChangeStep::Wait,
+            (_, Stage::Waiting) if leader.handover.pauses_changes() => ConfChangeStep::Wait,
             (ConfChange::Transfer { to }, Stage::Waiting) => {
                 begin_transfer(pending, to, leader, now)
             }
-            (ConfChange::Transfer { .. }, Stage::Transferring(transfer)) => {
-                continue_transfer(transfer, leader, now)
+            (ConfChange::Transfer { .. }, Stage::Transferring(to)) => {
+                continue_transfer(to, leader.handover, now)
             }
             (_, Stage::Waiting) if !may_change_members => ConfChangeStep::Wait,
             // A forged membership can contain the leader under another name.
@@ -347,16 +324,21 @@ impl LeaderConfChanges {
     pub fn enter(&mut self, stage: Stage) {
         if let Some(pending) = &mut self.pending {
             let may_follow = match (pending.stage, stage) {
-                (Stage::Transferring(before), Stage::Transferring(next)) => before.to == next.to,
                 (Stage::Verifying { .. }, Stage::Verifying { .. } | Stage::Appended(_)) => true,
                 (before, _) => before == Stage::Waiting,
             };
             assert!(may_follow, "{stage:?} after {:?}", pending.stage);
             pending.stage = stage;
-            if let Stage::Transferring(Transfer { asked_at: Some(_), .. }) = stage {
-                let number = pending.request.permit.map(|permit| permit.number);
-                self.last_transfer_permit = self.last_transfer_permit.max(number);
-            }
+        }
+    }
+
+    /// Records that the pending request ends, although it may have asked a voter to lead.
+    pub fn on_unknown_outcome(&mut self) {
+        if let Some(AcceptedConfChange { stage: Stage::Transferring(_), request, .. }) =
+            &self.pending
+        {
+            let number = request.permit.map(|permit| permit.number);
+            self.last_transfer_permit = self.last_transfer_permit.max(number);
         }
     }
 
@@ -491,7 +473,7 @@ fn add_verified(
     voter: bool,
     leader: &LeaderView<'_>,
 ) -> ConfChangeStep {
-    if !peer.is_uninitialized && peer.cluster != leader.members.cluster {
+    if !peer.profile.is_uninitialized && peer.profile.cluster != leader.members.cluster {
         return ConfChangeStep::End(Err(ConfChangeError::Foreign));
     }
     if !peer.supports(leader.members.versions) {
@@ -525,22 +507,8 @@ fn append_or_refuse(members: &Membership, member: Member) -> ConfChangeStep {
 /// one for the last entries, one until the request for a vote arrives, and one in reserve.
 const TRANSFER_ROUND_TRIPS: u64 = 3;
 
-/// A leadership transfer in progress (thesis §3.10).
-///
-/// The leader accepts no proposals during a transfer, so that the next leader can receive the whole
-/// log. To keep this pause short, it starts only when that node has the entries from before the
-/// request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transfer {
-    /// The next leader.
-    pub to: NodeId,
-    /// When it was last asked to start an election.
-    asked_at: Option<Time>,
-    /// When the leader gives up.
-    ends_at: Time,
-}
-
-/// Starts the transfer to the member `name`, as soon as it is in contact and has caught up.
+/// Starts the transfer to the member `name` (thesis §3.10). The leader accepts no proposals during it. To
+/// keep this pause short, it waits until the member has the entries from before the request.
 fn begin_transfer(
     request: &AcceptedConfChange,
     name: &str,
@@ -572,25 +540,18 @@ fn begin_transfer(
     // The estimate may be outdated. A member that is in contact answers within the limit.
     let round_trip_us = (leader.round_trip_us)(to).unwrap_or(0).min(leader.contact_timeout_us);
     let timeout_us = leader.election_timeout_us + TRANSFER_ROUND_TRIPS * round_trip_us;
-    let ends_at = (leader.earliest_transfer_at)(to).plus(timeout_us);
-    ConfChangeStep::Transfer(Transfer { to, asked_at: None, ends_at })
+    ConfChangeStep::Transfer { to, ends_at: leader.handover.earliest_at(to, now).plus(timeout_us) }
 }
 
-/// Asks the next leader to start an election when it is in contact and has the whole log, and
-/// repeats this at each heartbeat interval. A node that was asked may still take over after the
-/// transfer has ended.
-fn continue_transfer(transfer: Transfer, leader: &LeaderView<'_>, now: Time) -> ConfChangeStep {
-    if now >= transfer.ends_at {
-        return match transfer.asked_at {
-            Some(_) => ConfChangeStep::Unknown,
-            None => ConfChangeStep::End(Err(ConfChangeError::NotTakenOver)),
-        };
-    }
-    let was_asked = transfer.asked_at.is_some_and(|at| now.since(at) < leader.heartbeat_us);
-    let is_due = !was_asked && now >= (leader.earliest_transfer_at)(transfer.to);
-    match (leader.stored_index)(transfer.to) == Some(leader.last_index) && is_due {
-        true => ConfChangeStep::AskToLead(Transfer { asked_at: Some(now), ..transfer }),
-        false => ConfChangeStep::Wait,
+/// Waits for the end of the handover. A stop of the leader can continue it, or replace it. A node that was
+/// asked may still take over afterwards.
+fn continue_transfer(to: NodeId, handover: &Handover, now: Time) -> ConfChangeStep {
+    match handover.attempt().filter(|attempt| attempt.target == to) {
+        Some(attempt) if now < attempt.ends_at => ConfChangeStep::Wait,
+        Some(attempt) if !attempt.has_asked => {
+            ConfChangeStep::End(Err(ConfChangeError::NotTakenOver))
+        }
+        _ => ConfChangeStep::Unknown,
     }
 }
 
@@ -599,24 +560,17 @@ mod tests {
     use super::*;
     use crate::types::ids::{BootId, ClusterId};
 
-    /// Found by the simulator: the next leader had lost entries since it was asked to take over, so
-    /// it could not be asked again. The deadline for this had passed but was kept, so the leader
-    /// never slept.
+    /// With a deadline in the past, the leader would never sleep.
     #[test]
     fn a_deadline_that_has_passed_causes_no_further_steps() {
         let from = NodeInstance { node_id: NodeId(1), boot_id: BootId(1) };
-        let change = ConfChange::Transfer { to: "b".to_string() };
+        let (name, address) = ("b".to_string(), ([127, 0, 0, 1], 2).into());
+        let change = ConfChange::Add { name, address, voter: true };
         let request = ConfChangeRequest { id: 1, permit: None, change };
-        let (asked_at, ends_at) = (Some(Time(10_000)), Time(150_000));
-        let stage = Stage::Transferring(Transfer { to: NodeId(2), asked_at, ends_at });
+        let stage = Stage::Verifying { since: Time(0) };
         let pending = Some(AcceptedConfChange { from, request, stage, since: Time(0) });
         let mut conf_changes = LeaderConfChanges { pending, ..LeaderConfChanges::default() };
-        let deadline =
-            |conf_changes: &LeaderConfChanges| conf_changes.deadline(50_000).map(|at| at.0);
-        assert_eq!(deadline(&conf_changes), Some(60_000));
-        conf_changes.waited_at = Time(60_000);
-        assert_eq!(deadline(&conf_changes), Some(150_000));
-        conf_changes.pending.as_mut().unwrap().stage = Stage::Verifying { since: Time(0) };
+        let deadline = |conf_changes: &LeaderConfChanges| conf_changes.deadline().map(|at| at.0);
         assert_eq!(deadline(&conf_changes), Some(VERIFICATION_TIMEOUT_US));
         conf_changes.waited_at = Time(VERIFICATION_TIMEOUT_US + 1);
         assert_eq!(deadline(&conf_changes), None);

@@ -14,9 +14,9 @@ pub mod permits;
 pub mod removal;
 pub mod versions;
 
+use crate::raft::StepError;
 use crate::raft::event::NewConf;
 use crate::raft::message::AppendEntries;
-use crate::raft::{Raft, StepError};
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Time};
 use crate::types::membership::{ConfChange, Membership};
 
@@ -25,6 +25,7 @@ use self::conf_change::{ConfChangeStep, LeaderConfChanges, LeaderView, Receipt, 
 use self::versions::VersionRaise;
 use super::context::{Context, members_in, members_payload};
 use super::diagnostics::trace::{TraceEvent, TraceRecord};
+use super::handover::Reason;
 use super::peers::former_members::{notify_of_removal, removal_index};
 use super::wire::message::{
     ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Message,
@@ -46,26 +47,6 @@ pub struct Members {
     /// Progress of the nodes that join, and notices to those that have left.
     pub(super) autopilot: Autopilot,
     version_raise: VersionRaise,
-}
-
-/// The handovers that a leader has started for its own reasons.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct HandoverStatus {
-    /// Whether the leader transfers its role because it stops.
-    pub is_resigning: bool,
-    /// Whether it transfers its role to a voter with a higher priority.
-    pub is_by_priority: bool,
-    /// The voter that it has just asked to lead, and the deadline for its election.
-    pub asked: Option<(NodeId, Time)>,
-}
-
-/// The transfer of the leadership that a client has requested.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestedTransfer {
-    /// The member that the client has chosen, even if the transfer has not started yet.
-    pub target: Option<NodeId>,
-    /// The next leader, if the transfer has started.
-    pub started: Option<NodeId>,
 }
 
 /// A change that the leader makes on its own.
@@ -155,23 +136,18 @@ impl Members {
     }
 
     /// Returns when to call `drive` next.
-    pub fn deadline(&self, cx: &Context) -> Option<Time> {
-        self.conf_changes.deadline(cx.config.raft.heartbeat_us)
+    pub fn deadline(&self) -> Option<Time> {
+        self.conf_changes.deadline()
     }
 
     /// Continues the change that a client has requested, if this node is the leader. Then returns a
     /// replacement, a new address or a promotion, which the caller passes to `change_members`.
-    pub fn drive(
-        &mut self,
-        cx: &mut Context,
-        handover: HandoverStatus,
-        now: Time,
-    ) -> Option<OwnChange> {
+    pub fn drive(&mut self, cx: &mut Context, now: Time) -> Option<OwnChange> {
         if !cx.raft.leads() {
             return None;
         }
-        self.drive_conf_change(cx, handover, now);
-        let members = cx.members().filter(|_| self.may_start_change(cx, handover))?;
+        self.drive_conf_change(cx, now);
+        let members = cx.members().filter(|_| self.may_start_change(cx))?;
         if let Some(next) = cx.peers.with_replacements(members, now) {
             return Some(OwnChange { next, is_replacement: true, what: "adds the new node id of" });
         }
@@ -183,61 +159,44 @@ impl Members {
     }
 
     /// Appends a change that `drive` has returned.
-    pub fn change_members(
-        &self,
-        cx: &mut Context,
-        OwnChange { next, what, .. }: OwnChange,
-        handover: HandoverStatus,
-    ) {
+    pub fn change_members(&self, cx: &mut Context, OwnChange { next, what, .. }: OwnChange) {
         assert!(cx.members() != Some(&next), "the same members again: {next:?}");
         let before = cx.members();
         let is_changed = |name: &str| before.is_none_or(|m| m.named(name) != next.named(name));
         let names = next.members.iter().map(|member| member.name.as_str());
         let changed: Vec<&str> = names.filter(|name| is_changed(name)).collect();
         cx.trace_step(|| format!("{what} {}", changed.join(", ")));
-        self.append_members(cx, next, handover);
+        self.append_members(cx, next);
     }
 
     /// Raises the versions of the cluster if this is due.
-    pub fn raise_versions(&mut self, cx: &mut Context, handover: HandoverStatus, now: Time) {
-        if self.may_start_change(cx, handover)
+    pub fn raise_versions(&mut self, cx: &mut Context, now: Time) {
+        self.version_raise.find_blockers(cx, now);
+        if self.may_start_change(cx)
             && let Some(next) = self.version_raise.next_membership(cx, now)
         {
-            self.append_members(cx, next, handover);
+            self.append_members(cx, next);
         }
     }
 
+    /// Returns the members that keep this leader from raising the versions of the cluster.
+    pub fn version_blockers(&self) -> &[String] {
+        self.version_raise.blockers()
+    }
+
     /// Returns whether the leader may add or remove workers now. Requested changes go first.
-    pub fn may_change_workers(&self, cx: &Context, handover: HandoverStatus) -> bool {
-        self.conf_changes.pending.is_none() && self.may_start_change(cx, handover)
+    pub fn may_change_workers(&self, cx: &Context) -> bool {
+        self.conf_changes.pending.is_none() && self.may_start_change(cx)
     }
 
     /// Returns whether this node is the leader and may append a membership now.
-    pub fn may_start_change(&self, cx: &Context, handover: HandoverStatus) -> bool {
-        cx.raft.may_change_members() && !self.is_transferring(&cx.raft, handover)
+    pub fn may_start_change(&self, cx: &Context) -> bool {
+        cx.raft.may_change_members() && !cx.handover.pauses_changes()
     }
 
-    /// Returns whether this leader transfers its leadership for a client, for a priority, or because
-    /// it stops. It then appends no changes of the members or their liveness either.
-    pub fn is_transferring(&self, raft: &Raft, handover: HandoverStatus) -> bool {
-        raft.leads()
-            && (self.has_started_transfer() || handover.is_resigning || handover.is_by_priority)
-    }
-
-    /// Returns whether a transfer is requested or in progress.
-    pub fn awaits_transfer(&self, cx: &Context, handover: HandoverStatus) -> bool {
-        self.requested_transfer(cx).target.is_some() || self.is_transferring(&cx.raft, handover)
-    }
-
-    /// Returns whether a transfer that a client has requested has started.
-    pub fn has_started_transfer(&self) -> bool {
-        self.conf_changes.started_transfer().is_some()
-    }
-
-    pub fn requested_transfer(&self, cx: &Context) -> RequestedTransfer {
-        let name = self.conf_changes.transfer_target();
-        let target = name.and_then(|name| cx.members()?.named(name)?.node_id);
-        RequestedTransfer { target, started: self.conf_changes.started_transfer() }
+    /// Returns the member to which a client wants the leadership transferred.
+    pub fn requested_leader(&self, cx: &Context) -> Option<NodeId> {
+        cx.members()?.named(self.conf_changes.transfer_target()?)?.node_id
     }
 
     /// Returns the membership in which a future voter that is ready becomes a voter.
@@ -262,16 +221,8 @@ impl Members {
 
     /// Appends a membership. Asserts that it is valid, and keeps the versions and the latest
     /// request.
-    pub fn append_members(
-        &self,
-        cx: &mut Context,
-        next: Membership,
-        handover: HandoverStatus,
-    ) -> Index {
-        assert!(
-            !self.is_transferring(&cx.raft, handover),
-            "members change during a leadership transfer"
-        );
+    pub fn append_members(&self, cx: &mut Context, next: Membership) -> Index {
+        assert!(!cx.handover.pauses_changes(), "members change during a leadership transfer");
         assert!(next.is_valid(), "an invalid membership: {next:?}");
         let (index, last_change) = (cx.raft.log().last_index().next(), next.history.last_index());
         assert!(last_change <= index, "entry {index} names a change at {last_change}");
@@ -295,18 +246,12 @@ impl Members {
 impl Members {
     /// Requests a change on behalf of a client of this node. The reply is returned in `Ready`.
     /// Returns false if this node has failed, or if the leader is unknown or cannot be reached.
-    pub fn request(
-        &mut self,
-        cx: &mut Context,
-        request: ConfChangeRequest,
-        handover: HandoverStatus,
-        now: Time,
-    ) -> bool {
+    pub fn request(&mut self, cx: &mut Context, request: ConfChangeRequest, now: Time) -> bool {
         if cx.failure.is_some() {
             return false;
         }
         if cx.raft.leads() {
-            self.receive_conf_change(cx, cx.raft.me(), request, handover, now);
+            self.receive_conf_change(cx, cx.raft.me(), request, now);
 
             return true;
         }
@@ -318,7 +263,6 @@ impl Members {
         cx: &mut Context,
         from: NodeInstance,
         request: ConfChangeRequest,
-        handover: HandoverStatus,
         now: Time,
     ) -> Result<(), StepError> {
         let is_outdated = request.permit.is_some_and(|permit| permit.term > cx.raft.term());
@@ -327,7 +271,7 @@ impl Members {
         if !cx.raft.leads() || is_outdated {
             return Err(StepError::NotLeader);
         }
-        self.receive_conf_change(cx, from, request, handover, now);
+        self.receive_conf_change(cx, from, request, now);
         Ok(())
     }
 
@@ -336,7 +280,6 @@ impl Members {
         cx: &mut Context,
         from: NodeInstance,
         request: ConfChangeRequest,
-        handover: HandoverStatus,
         now: Time,
     ) {
         let (term, last_index) = (cx.raft.term(), cx.raft.log().last_index());
@@ -348,19 +291,19 @@ impl Members {
             Receipt::Refused(reply) => self.reply_to_conf_change(cx, from, reply),
             Receipt::Accepted => {
                 cx.trace_step(|| format!("received a request to {description}"));
-                self.drive_conf_change(cx, handover, now);
+                self.drive_conf_change(cx, now);
             }
         }
     }
 
     /// Continues the requested change as far as possible.
-    pub fn drive_conf_change(&mut self, cx: &mut Context, handover: HandoverStatus, now: Time) {
+    pub fn drive_conf_change(&mut self, cx: &mut Context, now: Time) {
         if self.conf_changes.is_idle() {
             return;
         }
         self.end_promotions(cx);
         for _ in 0..MAX_STEPS {
-            match self.next_conf_change_step(cx, handover, now) {
+            match self.next_conf_change_step(cx, now) {
                 ConfChangeStep::Wait => {
                     self.conf_changes.waited_at = now;
                     return;
@@ -372,6 +315,7 @@ impl Members {
                     return self.end_conf_change(cx, ConfChangeOutcome::Refused(error));
                 }
                 ConfChangeStep::Unknown => {
+                    self.conf_changes.on_unknown_outcome();
                     return self.end_conf_change(cx, ConfChangeOutcome::Unknown);
                 }
                 ConfChangeStep::RenewPermit => {
@@ -392,17 +336,12 @@ impl Members {
                     self.conf_changes.waited_at = now;
                     return;
                 }
-                ConfChangeStep::Append(members) => {
-                    self.append_requested_members(cx, members, handover)
-                }
-                ConfChangeStep::Transfer(transfer) => {
-                    let is_follower = cx.leader_for(transfer.to, cx.raft.term()).is_some();
-                    assert!(is_follower, "{} is no follower", transfer.to);
-                    self.conf_changes.enter(Stage::Transferring(transfer));
-                }
-                ConfChangeStep::AskToLead(transfer) => {
-                    self.conf_changes.enter(Stage::Transferring(transfer));
-                    cx.raft.ask_to_lead(transfer.to);
+                ConfChangeStep::Append(members) => self.append_requested_members(cx, members),
+                ConfChangeStep::Transfer { to, ends_at } => {
+                    assert!(cx.leader_for(to, cx.raft.term()).is_some(), "{to} is no follower");
+                    self.conf_changes.enter(Stage::Transferring(to));
+                    cx.handover.start(Reason::Request, to, ends_at, now);
+                    cx.handover.drive(&mut cx.raft, cx.config.raft.heartbeat_us, now);
                 }
                 ConfChangeStep::AwaitPromotion => {
                     if let Some(name) = self.conf_changes.await_promotion() {
@@ -415,12 +354,7 @@ impl Members {
         }
     }
 
-    fn next_conf_change_step(
-        &self,
-        cx: &Context,
-        handover: HandoverStatus,
-        now: Time,
-    ) -> ConfChangeStep {
+    fn next_conf_change_step(&self, cx: &Context, now: Time) -> ConfChangeStep {
         let Some((leader, members)) = cx.raft.leader_state().zip(cx.members()) else {
             return ConfChangeStep::Wait;
         };
@@ -428,20 +362,15 @@ impl Members {
             name: &cx.config.own.name,
             term: cx.raft.term(),
             commit_index: cx.raft.commit_index(),
-            last_index: cx.raft.log().last_index(),
             members,
-            may_change_members: self.may_start_change(cx, handover),
-            is_transferring: self.is_transferring(&cx.raft, handover),
+            may_change_members: self.may_start_change(cx),
+            handover: &cx.handover,
             reaches_majority: &|members, index, since| {
                 cx.reaches_majority(members, index, since, now)
             },
             stored_index: &|node_id| {
                 let follower = leader.progress().get(&node_id)?;
                 cx.raft.is_in_contact(node_id, now).then(|| follower.match_index())
-            },
-            earliest_transfer_at: &|node_id| {
-                let other = handover.asked.filter(|(asked, _)| *asked != node_id);
-                other.map_or(now, |(_, ends_at)| ends_at)
             },
             round_trip_us: &|node_id| {
                 let follower = leader.progress().get(&node_id)?;
@@ -450,7 +379,6 @@ impl Members {
                 follower.round_trip_us().max(Some(delay_us))
             },
             lacks_machine: &|node_id| cx.machines().is_missing_on(node_id),
-            heartbeat_us: cx.config.raft.heartbeat_us,
             election_timeout_us: cx.config.raft.election_timeout_us.0,
             contact_timeout_us: leader.quorum_check().contact_timeout_us(),
         };
@@ -459,18 +387,13 @@ impl Members {
 
     /// Appends the membership that a client has requested. The entry names the request, so that
     /// later leaders know that it was carried out.
-    fn append_requested_members(
-        &mut self,
-        cx: &mut Context,
-        mut members: Membership,
-        handover: HandoverStatus,
-    ) {
+    fn append_requested_members(&mut self, cx: &mut Context, mut members: Membership) {
         assert!(members.voters().next().is_some(), "a request removes the last voter");
 
         if let Some(record) = self.conf_changes.record(cx.raft.log().last_index().next()) {
             members.history.add(record);
         }
-        let index = self.append_members(cx, members, handover);
+        let index = self.append_members(cx, members);
         self.conf_changes.enter(Stage::Appended(index));
     }
 
@@ -491,6 +414,7 @@ impl Members {
     /// Ends the requested change with this outcome.
     fn end_conf_change(&mut self, cx: &mut Context, outcome: ConfChangeOutcome) {
         let Some(pending) = self.conf_changes.pending.take() else { return };
+        cx.handover.end(Reason::Request);
         if let Some(name) = pending.added_name() {
             drop_pending_join(cx, name);
         }
@@ -518,7 +442,7 @@ fn send_conf_change_reply(cx: &mut Context, from: NodeInstance, mut reply: ConfC
     } else {
         // A release that does not announce its state machine cannot decode this reason.
         if reply.outcome == ConfChangeOutcome::Refused(ConfChangeError::NoMachine)
-            && cx.peers.by_node_id(from.node_id).is_some_and(|it| it.has_machine.is_none())
+            && cx.peers.by_node_id(from.node_id).is_some_and(|it| it.profile.has_machine.is_none())
         {
             reply.outcome = ConfChangeOutcome::Refused(ConfChangeError::OldVersion);
         }

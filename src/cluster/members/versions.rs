@@ -3,10 +3,10 @@
 
 use crate::cluster::context::{Context, MOVED_AFTER_TIMEOUTS, Memberships};
 use crate::cluster::peers::Peer;
-use crate::cluster::peers::versions::{check_versions, common_versions};
+use crate::cluster::peers::versions::{allowed_versions, check_versions, common_versions};
 use crate::types::ids::Time;
-use crate::types::membership::Membership;
 use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
+use crate::types::membership::{Member, Membership};
 
 /// Time for which all members must support higher versions before the leader raises those of the
 /// cluster, as a multiple of the longest election timeout. It is longer than the time for which a
@@ -18,9 +18,45 @@ const RAISE_AFTER_TIMEOUTS: u64 = 3 * MOVED_AFTER_TIMEOUTS;
 pub struct VersionRaise {
     /// Higher versions that all members support, and since when.
     supported_versions: Option<(ClusterVersions, Time)>,
+    /// The members that are silent, or lack the versions of this node, while the cluster has lower ones.
+    blockers: Vec<String>,
+    /// When to warn of the blockers, unless they change before.
+    warn_at: Option<Time>,
 }
 
 impl VersionRaise {
+    pub fn blockers(&self) -> &[String] {
+        &self.blockers
+    }
+
+    /// Finds the members that prevent a rise, and warns once if they stay the same.
+    pub fn find_blockers(&mut self, cx: &mut Context, now: Time) {
+        let Some(members) = cx.members() else { return };
+        let own = members.versions.raised(allowed_versions(cx));
+        let blocks = |member: &&Member| {
+            let others = member.node_id.filter(|it| *it != cx.raft.me().node_id);
+            others.is_some_and(|node_id| {
+                cx.peers.by_node_id(node_id).is_none_or(|peer| !peer.supports(own))
+                    || !cx.peers.is_heard(&member.name, now)
+            })
+        };
+        let candidates = if own == members.versions { &[] } else { &members.members[..] };
+        let blockers = Vec::from_iter(candidates.iter().filter(blocks).map(|it| it.name.clone()));
+        if blockers != self.blockers {
+            let wait_us = RAISE_AFTER_TIMEOUTS * cx.config.raft.election_timeout_us.1;
+            self.warn_at = (!blockers.is_empty()).then(|| now.plus(wait_us));
+            self.blockers = blockers;
+        } else if self.warn_at.take_if(|at| *at <= now).is_some() {
+            cx.warn(format!(
+                "cannot raise the cluster to program version {} and feature level {}, because these \
+                 members are older or do not answer: {}. Upgrade, start or remove them",
+                own.program,
+                own.features,
+                blockers.join(", ")
+            ));
+        }
+    }
+
     /// Returns a membership with higher versions if all members have supported these for some time.
     /// A member that was just stopped still counts with its last versions, but may return with
     /// others. An outdated feature level rises without this wait.

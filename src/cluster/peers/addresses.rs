@@ -30,27 +30,19 @@ use crate::types::membership::address::NodeAddress;
 use crate::types::rng::SecureRng;
 
 use super::host_names::HostNames;
+use super::peer::Challenge;
 use super::{ChallengePolicy, IMMEDIATELY, Peer, PeerTable};
-
-/// A random number that a peer has to return, and the address to which it was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Challenge {
-    pub(super) address: SocketAddr,
-    pub(super) value: u64,
-    /// The event number of its generation.
-    pub(super) seq: u64,
-}
 
 impl PeerTable {
     /// Returns the open challenge for this peer and address. Generates one if there is none.
     pub fn challenge(&mut self, position: usize, address: SocketAddr, rng: &mut SecureRng) -> u64 {
         let peer = &mut self.peers[position];
-        if let Some(known) = peer.challenges.iter().find(|known| known.address == address) {
+        if let Some(known) = peer.challenges.open.iter().find(|known| known.address == address) {
             return known.value;
         }
         self.last_event += 1;
         let challenge = Challenge { address, value: rng.next_nonzero(), seq: self.last_event };
-        peer.challenges.push(challenge);
+        peer.challenges.open.push(challenge);
         challenge.value
     }
 
@@ -58,7 +50,7 @@ impl PeerTable {
     pub fn addresses(&self, position: usize, now: Time) -> Vec<SocketAddr> {
         let peer = &self.peers[position];
         match peer.may_have_moved(self.moved_after_us, now) {
-            true => peer.addresses.clone(),
+            true => peer.location.all.clone(),
             false => peer.address.into_iter().collect(),
         }
     }
@@ -72,7 +64,7 @@ impl PeerTable {
     /// configured address of this node. Returns `None` if it already contains them.
     pub fn moved(&self, members: &Membership, own_address: &NodeAddress) -> Option<Membership> {
         let others = self.peers.iter().filter(|peer| peer.has_moved()).filter_map(|peer| {
-            let (old, address) = (peer.member_address.as_ref()?, self.address_in_use(peer));
+            let (old, address) = (peer.location.as_member.as_ref()?, self.address_in_use(peer));
             // A name that was not resolved yet may lead to the same address.
             let is_changed = *old != address && !self.host_names.is_unknown(old);
             is_changed.then_some((&peer.node.name, address))
@@ -145,7 +137,7 @@ impl PeerTable {
         now: Time,
     ) -> Vec<String> {
         let second_half = since.plus(now.since(since) / 2);
-        let heard_at = |name: &str| self.by_name(name).and_then(|peer| peer.heard_at);
+        let heard_at = |name: &str| self.by_name(name).and_then(|peer| peer.contact.heard_at);
         let silent = names.filter(|name| heard_at(name).is_none_or(|at| at < second_half));
         let tried = |name: &str| format!("{name} ({})", self.describe_addresses(name));
         silent.map(tried).collect()
@@ -156,62 +148,65 @@ impl Peer {
     /// Returns the configured addresses of this peer: first the one in the membership, then the one
     /// in the config file or the one that the peer has stated, if it is different.
     pub(super) fn configured_addresses(&self) -> impl Iterator<Item = &NodeAddress> {
-        let other = self.file_address.as_ref().or(self.announced.as_ref().map(|(it, _)| it));
-        // A node that is to be added must answer at the address in the request.
         let other =
-            other.filter(|it| !self.pending_join && self.member_address.as_ref() != Some(*it));
-        self.member_address.iter().chain(other)
+            self.location.in_file.as_ref().or(self.location.announced.as_ref().map(|(it, _)| it));
+        // A node that is to be added must answer at the address in the request.
+        let other = other.filter(|it| {
+            !self.listing.pending_join && self.location.as_member.as_ref() != Some(*it)
+        });
+        self.location.as_member.iter().chain(other)
     }
 
     /// Returns the possible IP addresses of this peer.
     pub fn all_addresses(&self) -> &[SocketAddr] {
-        &self.addresses
+        &self.location.all
     }
 
     /// Returns whether this peer may be at the address, and has sent a message within the last
     /// `within_us` microseconds. A node that is to be added counts as active, because it may not
     /// know this node.
     pub fn is_active_at(&self, address: SocketAddr, within_us: u64, now: Time) -> bool {
-        (self.pending_join || self.active_at.is_some_and(|at| now.since(at) <= within_us))
-            && (self.address == Some(address) || self.addresses.contains(&address))
+        (self.listing.pending_join
+            || self.contact.active_at.is_some_and(|at| now.since(at) <= within_us))
+            && (self.address == Some(address) || self.location.all.contains(&address))
     }
 
     fn has_several_addresses(&self) -> bool {
-        self.addresses.len() > 1
+        self.location.all.len() > 1
     }
 
     /// Returns the challenge with this value.
     pub(super) fn answered(&self, answer: u64) -> Option<Challenge> {
-        self.challenges.iter().find(|challenge| challenge.value == answer).copied()
+        self.challenges.open.iter().find(|challenge| challenge.value == answer).copied()
     }
 
     /// Returns whether this peer has several possible addresses and has to answer a new challenge:
     /// its address or node id in the membership has changed, or a node answered that is not the
     /// member.
     pub(super) fn is_unconfirmed(&self) -> bool {
-        self.has_several_addresses() && !self.is_removed && !self.is_confirmed()
+        self.has_several_addresses() && !self.listing.is_removed && !self.is_confirmed()
     }
 
     /// Returns whether the member has answered since its last change in the membership.
     fn is_confirmed(&self) -> bool {
-        self.answered_seq > self.membership_seq
-            && !self.is_foreign
+        self.contact.answered_seq > self.listing.membership_seq
+            && !self.profile.is_foreign
             && self.verified.is_some_and(|instance| {
-                self.member_id.is_none_or(|member| member == instance.node_id)
+                self.listing.member_id.is_none_or(|member| member == instance.node_id)
             })
     }
 
     /// Returns whether nothing was received from this peer for some time.
     pub(super) fn is_silent(&self, moved_after_us: u64, now: Time) -> bool {
-        self.heard_at.is_none_or(|at| now.since(at) >= moved_after_us)
+        self.contact.heard_at.is_none_or(|at| now.since(at) >= moved_after_us)
     }
 
     /// Returns whether this peer may be at any of several addresses.
     fn may_have_moved(&self, moved_after_us: u64, now: Time) -> bool {
         let restarted = || {
             let node_id = |instance: super::NodeInstance| instance.node_id;
-            let is_same_node = self.claimed.map(node_id) == self.verified.map(node_id);
-            self.claimed.is_some() && (is_same_node || self.announced.is_some())
+            let is_same_node = self.contact.claimed.map(node_id) == self.verified.map(node_id);
+            self.contact.claimed.is_some() && (is_same_node || self.location.announced.is_some())
         };
         self.has_several_addresses()
             && (self.is_unconfirmed() || restarted() || self.is_silent(moved_after_us, now))
@@ -227,13 +222,15 @@ impl Peer {
         // A member whose config file differs, or names no other voter, may have lost its log and
         // created a second cluster. Only a `Hello` shows it that it is a voter of the first one.
         // The file of a silent voter may have changed since its last answer.
-        let may_have_split = self.voters_in_file != asker.voters_in_file
+        let may_have_split = self.profile.voters_in_file != asker.voters_in_file
             || self.may_bootstrap_alone()
-            || self.becomes_voter;
+            || self.listing.becomes_voter;
         let may_help = self.has_several_addresses()
-            || asker.leads && self.member_id.is_some() && (may_miss_leader || may_have_split);
-        let heard_at = self.heard_at.filter(|_| may_help && !self.is_removed)?;
-        Some(heard_at.plus(moved_after_us / 2).max(self.challenge_at))
+            || asker.leads
+                && self.listing.member_id.is_some()
+                && (may_miss_leader || may_have_split);
+        let heard_at = self.contact.heard_at.filter(|_| may_help && !self.listing.is_removed)?;
+        Some(heard_at.plus(moved_after_us / 2).max(self.challenges.due_at))
     }
 
     /// Returns the address for the next challenge. `None` if no address is known.
@@ -241,15 +238,15 @@ impl Peer {
         if !self.may_have_moved(moved_after_us, now) {
             return self.address;
         }
-        let turn = self.address_attempts as usize % self.addresses.len();
-        self.address_attempts = self.address_attempts.wrapping_add(1);
-        Some(self.addresses[turn])
+        let turn = self.location.attempts as usize % self.location.all.len();
+        self.location.attempts = self.location.attempts.wrapping_add(1);
+        Some(self.location.all[turn])
     }
 
     /// Returns whether the member may have answered at another address than the one in the
     /// membership.
     fn has_moved(&self) -> bool {
-        self.member_id.is_some()
+        self.listing.member_id.is_some()
             && self.configured_addresses().nth(1).is_some()
             && self.is_confirmed()
     }
@@ -272,28 +269,29 @@ impl Peer {
                 addresses.push(address);
             }
         }
-        let verified_at = self.address.filter(|_| self.verified.is_some() && !self.pending_join);
+        let verified_at =
+            self.address.filter(|_| self.verified.is_some() && !self.listing.pending_join);
         if let Some(address) = verified_at.filter(|address| !addresses.contains(address)) {
             addresses.push(address);
         }
-        self.addresses = addresses;
+        self.location.all = addresses;
         let has_host_name = self.host_names().next().is_some();
-        self.has_host_name = has_host_name;
-        self.challenges.retain(|challenge| self.addresses.contains(&challenge.address));
-        if self.address.is_none_or(|address| !self.addresses.contains(&address)) {
+        self.location.has_host_name = has_host_name;
+        self.challenges.open.retain(|challenge| self.location.all.contains(&challenge.address));
+        if self.address.is_none_or(|address| !self.location.all.contains(&address)) {
             // Without any address, the peer keeps the previous one, except for a node that is to be
             // added: it must answer at the address in the request.
-            if self.addresses.is_empty() && !self.pending_join {
+            if self.location.all.is_empty() && !self.listing.pending_join {
                 return;
             }
-            self.address = self.addresses.first().copied();
+            self.address = self.location.all.first().copied();
             self.verified = None;
             // An instance that has claimed the name may be at the new address, so challenge it
             // there. Do not keep the claim: it causes further lookups of a former member, and each
             // new address would then start the search again.
-            self.is_challenge_needed |= self.claimed.take().is_some();
-            self.challenge_at = IMMEDIATELY;
-            self.challenge_attempts = 0;
+            self.challenges.is_needed |= self.contact.claimed.take().is_some();
+            self.challenges.due_at = IMMEDIATELY;
+            self.challenges.attempts = 0;
         }
     }
 }

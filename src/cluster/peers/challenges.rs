@@ -106,13 +106,13 @@ impl PeerTable {
         let schedule = self.schedule(asker);
         let turns = self.turns(schedule);
         for ((position, peer), turn) in self.peers.iter_mut().enumerate().zip(turns) {
-            if peer.challenge_attempts >= MAX_CLAIM_HELLOS {
-                peer.is_challenge_needed = false;
-                if peer.is_removed {
-                    peer.has_stale_boot_id = false;
+            if peer.challenges.attempts >= MAX_CLAIM_HELLOS {
+                peer.challenges.is_needed = false;
+                if peer.listing.is_removed {
+                    peer.challenges.has_stale_boot_id = false;
                 }
-                if peer.verified.is_some() || peer.is_removed {
-                    peer.claimed = None;
+                if peer.verified.is_some() || peer.listing.is_removed {
+                    peer.contact.claimed = None;
                 }
             }
             if schedule.due_at(peer, turn).is_none_or(|at| now < at) {
@@ -121,16 +121,16 @@ impl PeerTable {
             // A request to add a node does not wait long, so the node is challenged often.
             // Otherwise a few lost datagrams would make it look unreachable.
             let wait = match (
-                uninitialized || peer.pending_join,
-                outside || peer.is_uninitialized || peer.not_in_membership,
+                uninitialized || peer.listing.pending_join,
+                outside || peer.profile.is_uninitialized || peer.listing.not_in_membership,
             ) {
                 (true, _) => BOOTSTRAP_HELLO_INTERVAL_US,
-                (false, true) => BOOTSTRAP_HELLO_INTERVAL_US << peer.challenge_attempts.min(3),
-                (false, false) => MIN_HELLO_INTERVAL_US << peer.challenge_attempts.min(5),
+                (false, true) => BOOTSTRAP_HELLO_INTERVAL_US << peer.challenges.attempts.min(3),
+                (false, false) => MIN_HELLO_INTERVAL_US << peer.challenges.attempts.min(5),
             };
-            peer.challenge_at = now.plus(wait.min(MAX_HELLO_INTERVAL_US));
-            peer.challenged_at = Some(now);
-            peer.challenge_attempts = peer.challenge_attempts.saturating_add(1);
+            peer.challenges.due_at = now.plus(wait.min(MAX_HELLO_INTERVAL_US));
+            peer.challenges.sent_at = Some(now);
+            peer.challenges.attempts = peer.challenges.attempts.saturating_add(1);
             due.extend(peer.next_address(moved_after_us, now).map(|address| (position, address)));
         }
         due
@@ -155,7 +155,7 @@ impl PeerTable {
     /// Returns the minimum interval between two challenges to or from a learner, in microseconds.
     /// It is 0 in a small cluster. Former members do not count.
     pub fn min_learner_interval_us(&self) -> u64 {
-        let count = self.peers.iter().filter(|peer| !peer.is_removed).count();
+        let count = self.peers.iter().filter(|peer| !peer.listing.is_removed).count();
         count.saturating_sub(MAX_VOTERS) as u64 * INTERVAL_PER_PEER_US
     }
 
@@ -176,8 +176,8 @@ impl PeerTable {
     pub fn challenge_again(&mut self, node_id: NodeId, now: Time) {
         if let Some(&position) = self.verified.get(&node_id) {
             let peer = &mut self.peers[position];
-            peer.challenges.clear();
-            peer.is_challenge_needed = true;
+            peer.challenges.open.clear();
+            peer.challenges.is_needed = true;
             peer.challenge_soon(now);
         }
     }
@@ -185,8 +185,8 @@ impl PeerTable {
     /// Challenges a peer that can never communicate with this node, so that it logs the reason,
     /// too. If it does not answer, its host name is resolved again.
     pub fn challenge_incompatible(&mut self, name: &str, now: Time) {
-        if let Some(peer) = self.by_name_mut(name).filter(|peer| !peer.is_challenge_needed) {
-            peer.is_challenge_needed = true;
+        if let Some(peer) = self.by_name_mut(name).filter(|peer| !peer.challenges.is_needed) {
+            peer.challenges.is_needed = true;
             peer.challenge_soon(now);
         }
     }
@@ -200,7 +200,7 @@ impl PeerTable {
 
     /// Asks the verified peers, except for former members, about an unknown node.
     pub fn inquire(&mut self, now: Time) {
-        self.inquire_of(|peer| peer.verified.is_some() && !peer.is_removed, now);
+        self.inquire_of(|peer| peer.verified.is_some() && !peer.listing.is_removed, now);
     }
 
     /// Asks all peers about an unknown node. It may be one of them, with a new node id.
@@ -214,8 +214,8 @@ impl PeerTable {
         }
         self.inquired_at = Some(now);
         for peer in &mut self.peers {
-            if is_asked(peer) && !peer.is_challenge_needed {
-                peer.is_challenge_needed = true;
+            if is_asked(peer) && !peer.challenges.is_needed {
+                peer.challenges.is_needed = true;
                 peer.challenge_soon(now);
             }
         }
@@ -230,7 +230,7 @@ impl PeerTable {
             self.last_event += 1;
             self.round = self.last_event;
             let ask_at = now.plus(rng.between(0, BOOTSTRAP_HELLO_INTERVAL_US));
-            self.peers.iter_mut().for_each(|peer| peer.challenge_at = ask_at);
+            self.peers.iter_mut().for_each(|peer| peer.challenges.due_at = ask_at);
         }
     }
 
@@ -247,10 +247,10 @@ impl Schedule {
     fn due_at(&self, peer: &Peer, turn: Turn) -> Option<Time> {
         let wanted_at = peer.wanted_at(self.asker, turn, self.moved_after_us)?;
         let is_early_attempt = (peer.is_pressing() || peer.verified.is_none())
-            && peer.challenge_attempts < MOVED_AFTER_CHALLENGES;
+            && peer.challenges.attempts < MOVED_AFTER_CHALLENGES;
         let is_urgent =
-            is_early_attempt || self.asker.leads || self.asker.votes && peer.becomes_voter;
-        let previous_at = peer.challenged_at.filter(|_| !is_urgent);
+            is_early_attempt || self.asker.leads || self.asker.votes && peer.listing.becomes_voter;
+        let previous_at = peer.challenges.sent_at.filter(|_| !is_urgent);
         let earliest = previous_at.map(|at| at.plus(self.min_learner_interval_us));
         Some(earliest.map_or(wanted_at, |earliest| wanted_at.max(earliest)))
     }
@@ -258,9 +258,9 @@ impl Schedule {
 
 impl Peer {
     pub(super) fn challenge_soon(&mut self, now: Time) {
-        let soonest = self.challenged_at.map_or(now, |at| now.max(at.plus(HELLO_GAP_US)));
-        self.challenge_at = self.challenge_at.min(soonest);
-        self.challenge_attempts = 0;
+        let soonest = self.challenges.sent_at.map_or(now, |at| now.max(at.plus(HELLO_GAP_US)));
+        self.challenges.due_at = self.challenges.due_at.min(soonest);
+        self.challenges.attempts = 0;
     }
 
     /// Returns when there is a reason to challenge this peer. An uninitialized node challenges all
@@ -268,17 +268,19 @@ impl Peer {
     /// cannot be elected. Other nodes challenge an uninitialized peer only if one of the two votes.
     fn wanted_at(&self, asker: ChallengePolicy, turn: Turn, moved_after_us: u64) -> Option<Time> {
         if self.is_pressing() {
-            return Some(self.challenge_at);
+            return Some(self.challenges.due_at);
         }
-        let is_awaited = (self.verified.is_none() || self.is_uninitialized) && !self.is_removed;
-        let wanted = is_awaited || self.not_in_membership || self.is_unconfirmed();
-        match (asker.votes || self.becomes_voter, asker.outside) {
-            (true, outside) if outside || wanted => Some(self.challenge_at),
+        let is_awaited =
+            (self.verified.is_none() || self.profile.is_uninitialized) && !self.listing.is_removed;
+        let wanted = is_awaited || self.listing.not_in_membership || self.is_unconfirmed();
+        match (asker.votes || self.listing.becomes_voter, asker.outside) {
+            (true, outside) if outside || wanted => Some(self.challenges.due_at),
             (true, _) => {
-                let is_asked = asker.lacks_leader && self.becomes_voter && !self.is_removed;
+                let is_asked =
+                    asker.lacks_leader && self.listing.becomes_voter && !self.listing.is_removed;
                 let turn_at = is_asked.then(|| self.turn_at(asker, VOTER_TURN));
                 // A voter in another cluster counts only while it answers (`splits`).
-                let recheck_at = self.foreign_voter_at().and(self.challenged_at);
+                let recheck_at = self.foreign_voter_at().and(self.challenges.sent_at);
                 let recheck_at = recheck_at.map(|at| at.plus(MAX_HELLO_INTERVAL_US));
                 let silent_at = self.silent_at(asker, moved_after_us);
                 [turn_at, recheck_at, silent_at].into_iter().flatten().min()
@@ -291,14 +293,14 @@ impl Peer {
     /// Returns when a node without a leader challenges this peer next.
     fn turn_at(&self, asker: ChallengePolicy, turn: Turn) -> Time {
         let first_at = asker.leaderless_since.plus(turn.delay_us);
-        self.challenged_at.map_or(first_at, |at| at.plus(turn.interval_us).max(first_at))
+        self.challenges.sent_at.map_or(first_at, |at| at.plus(turn.interval_us).max(first_at))
     }
 
     /// Returns whether an event requires a challenge, independent of the roles of the two nodes.
     fn is_pressing(&self) -> bool {
-        self.pending_join
-            || self.is_challenge_needed
-            || self.claimed.is_some()
-            || self.has_stale_boot_id
+        self.listing.pending_join
+            || self.challenges.is_needed
+            || self.contact.claimed.is_some()
+            || self.challenges.has_stale_boot_id
     }
 }

@@ -77,7 +77,8 @@ pub fn is_superseded(cx: &Context, hello: &Hello, node_id: NodeId) -> bool {
         member.is_some_and(|it| it.node_id != Some(node_id)) && members.was_removed(node_id)
     };
     // A worker may replace its successor. It is challenged only while the successor is down.
-    let peer = cx.peers.by_name(&hello.name).filter(|it| it.becomes_voter || !hello.wants_join);
+    let peer =
+        cx.peers.by_name(&hello.name).filter(|it| it.listing.becomes_voter || !hello.wants_join);
     let is_replaced = cx.members().is_some_and(is_replaced_in)
         || peer.is_some_and(|peer| peer.is_superseded(node_id, hello.is_uninitialized));
     is_replaced && !may_lead_after_replacement(cx, node_id)

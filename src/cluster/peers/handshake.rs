@@ -77,14 +77,17 @@ impl Handshake {
         // A node id has only one name. Otherwise it could get two votes. A node that is to be added
         // is verified nevertheless, so that the request is refused with this reason.
         let has_other_name = cx.known_name(from.node_id).is_some_and(|name| name != hello.name);
-        if has_other_name && !cx.peers.by_name(&hello.name).is_some_and(|peer| peer.pending_join) {
+        if has_other_name
+            && !cx.peers.by_name(&hello.name).is_some_and(|peer| peer.listing.pending_join)
+        {
             return Err(InputError::UnknownSender);
         }
         if cx.peers.by_name(&hello.name).is_none() {
             ask_about_unknown_node(cx, now);
         }
         let is_foreign = cx.is_foreign(cluster);
-        let was_foreign = cx.peers.by_node_id(from.node_id).is_some_and(|peer| peer.is_foreign);
+        let was_foreign =
+            cx.peers.by_node_id(from.node_id).is_some_and(|peer| peer.profile.is_foreign);
         let is_superseded = is_superseded(cx, hello, from.node_id);
         let outcome = cx
             .peers
@@ -168,8 +171,8 @@ impl Handshake {
     ) {
         let peer = &cx.peers.peers()[peer_index];
         let name = &peer.node.name;
-        let uninitialized = peer.is_uninitialized && cx.raft.hard_state().cluster.is_none();
-        if cx.is_foreign(peer.cluster) {
+        let uninitialized = peer.profile.is_uninitialized && cx.raft.hard_state().cluster.is_none();
+        if cx.is_foreign(peer.profile.cluster) {
             return;
         }
         let conflicts = cx.settings().conflicts(&cx.config.own.name, theirs, name, uninitialized);
@@ -191,9 +194,9 @@ impl Handshake {
 /// Handles the first verification of a node instance.
 fn on_new_instance(cx: &mut Context, position: usize, instance: NodeInstance, hello: &Hello) {
     let peer = &cx.peers.peers()[position];
-    if !peer.is_foreign {
+    if !peer.profile.is_foreign {
         let warning = cx.machines().warning(peer, hello.machine_kind.as_deref());
-        let (peer, uninitialized) = (peer.node.name.clone(), peer.is_uninitialized);
+        let (peer, uninitialized) = (peer.node.name.clone(), peer.profile.is_uninitialized);
         cx.trace(TraceLevel::Changes, || TraceEvent::Verified { peer, uninitialized });
         if let Some(text) = warning {
             cx.warn(text);
@@ -253,7 +256,7 @@ pub fn answer_hello(
     // just been verified. Otherwise anyone could have it sent to a forged address.
     if let Some(index) = removal_index(cx, from.node_id).filter(|_| !hello.wants_join) {
         notify_of_removal(cx, from, index);
-    } else if is_verified_now && !cx.is_foreign(cx.peers.peers()[position].cluster) {
+    } else if is_verified_now && !cx.is_foreign(cx.peers.peers()[position].profile.cluster) {
         send_membership_hint(cx, from.node_id, hello.members);
         if may_block_election(cx, from.node_id, resumed_at, now) {
             send_log_summary(cx, from.node_id);
@@ -401,7 +404,7 @@ pub fn find_sender(
     let position = cx.peers.verified_position(from.node_id);
     let is_valid = |peer: &&Peer| {
         let is_own_cluster = match cluster.0 {
-            0 => peer.is_uninitialized,
+            0 => peer.profile.is_uninitialized,
             _ => cx.raft.hard_state().cluster.is_none_or(|own| own == cluster),
         };
         to == cx.raft.me() && is_own_cluster && peer.verified == Some(from)

@@ -35,7 +35,7 @@ pub fn members_index_for(cx: &Context, to: NodeId) -> Index {
         let (_, confirmed) = cx.peers.confirmed_entry.filter(is_in_log).unwrap_or_default();
         return newest_members_index(cx).max(confirmed);
     }
-    let cluster = cx.peers.by_node_id(to).map(|peer| peer.cluster);
+    let cluster = cx.peers.by_node_id(to).map(|peer| peer.profile.cluster);
     let hint = cx.peers.membership_hint();
     let hint = hint.filter(|(_, members)| Some(members.cluster) == cluster);
     hint.map_or(Index(0), |(index, _)| *index)

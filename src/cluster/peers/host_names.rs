@@ -77,7 +77,7 @@ impl PeerTable {
             return Vec::new();
         }
         let mut peers: Vec<&Peer> = self.peers.iter().collect();
-        peers.sort_by_key(|peer| (peer.is_removed, !peer.becomes_voter));
+        peers.sort_by_key(|peer| (peer.listing.is_removed, !peer.listing.becomes_voter));
         let mut due: Vec<NodeAddress> = Vec::new();
         for (name, at) in peers.into_iter().flat_map(|peer| peer.lookups(&self.host_names, asker)) {
             if at <= now && !due.contains(name) {
@@ -155,12 +155,13 @@ impl Peer {
         // Challenges can end without an answer, for example after a partition. So each lookup
         // requires a new challenge.
         let may_have_moved = |name: &HostName| {
-            self.challenge_attempts >= MOVED_AFTER_CHALLENGES
-                && self.challenged_at.is_some_and(|at| at > name.looked_up_at)
+            self.challenges.attempts >= MOVED_AFTER_CHALLENGES
+                && self.challenges.sent_at.is_some_and(|at| at > name.looked_up_at)
         };
         let needs_lookup = move |name: &&NodeAddress| names.0.get(name).is_none_or(may_have_moved);
-        let is_expected = !self.is_removed || self.is_claimed() || self.challenge_attempts > 0;
-        let host_names = (self.has_host_name && is_expected).then(|| self.host_names());
+        let is_expected =
+            !self.listing.is_removed || self.is_claimed() || self.challenges.attempts > 0;
+        let host_names = (self.location.has_host_name && is_expected).then(|| self.host_names());
         let due = host_names.into_iter().flatten().filter(needs_lookup);
         due.map(move |name| (name, names.lookup_at(name, self.max_lookup_interval_us(asker))))
     }
@@ -169,7 +170,7 @@ impl Peer {
         if self.is_claimed() {
             // Another instance uses the name of this peer, so it has probably been restarted.
             MIN_LOOKUP_INTERVAL_US
-        } else if self.becomes_voter && !self.is_removed && asker.lacks_leader {
+        } else if self.listing.becomes_voter && !self.listing.is_removed && asker.lacks_leader {
             LEADERLESS_LOOKUP_INTERVAL_US
         } else {
             MAX_LOOKUP_INTERVAL_US
@@ -202,14 +203,15 @@ mod tests {
         };
         let others = vec![peer("former", true), peer("learner", false), peer("voter", true)];
         let mut table = PeerTable::new("own", others, 1_000_000, Time(0));
-        table.peers[0].is_removed = true;
+        table.peers[0].listing.is_removed = true;
         table
     }
 
     /// Returns the names to resolve if no peer has answered its challenges until `now`.
     fn due_names(table: &mut PeerTable, now: Time) -> Vec<String> {
         for peer in &mut table.peers {
-            (peer.challenge_attempts, peer.challenged_at) = (MOVED_AFTER_CHALLENGES, Some(now));
+            (peer.challenges.attempts, peer.challenges.sent_at) =
+                (MOVED_AFTER_CHALLENGES, Some(now));
         }
         table.lookups_due(LEADERLESS, now).iter().map(ToString::to_string).collect()
     }

@@ -69,7 +69,7 @@
 //!
 //! # Modules
 //!
-//! - `PeerTable` keeps the set of peers up to date. `addresses` and `host_names` find their
+//! - `PeerTable` keeps the set of peers up to date, and `peer` has the facts about one. `addresses` and `host_names` find their
 //!   addresses. `challenges` decides which peers to challenge, and when.
 //! - `handshake` sends and receives `Hello`, and checks the sender of each other message.
 //! - `hints` exchanges memberships, and `former_members` notifies nodes of their removal.
@@ -82,42 +82,32 @@ pub mod former_members;
 pub mod handshake;
 pub mod hints;
 mod host_names;
+mod peer;
 pub mod settings;
 #[cfg(test)]
 mod testing;
 pub mod versions;
 
-use std::collections::{BTreeMap, VecDeque};
-
-use ::core::net::SocketAddr;
+use std::collections::BTreeMap;
 
 use crate::types::ids::{ClusterId, Index, NodeId, NodeInstance, Term, Time};
 use crate::types::liveness::Tags;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::{ClusterVersions, SupportedVersions};
-use crate::types::membership::{DEFAULT_PRIORITY, Member, MemberRole, Membership};
+use crate::types::membership::{Member, MemberRole, Membership};
 
-use self::addresses::Challenge;
 use self::applicants::ANNOUNCEMENT_US;
 use self::host_names::HostNames;
 use super::wire::message::{Hello, LogSummary};
 
 pub use self::challenges::ChallengePolicy;
+pub use self::peer::Peer;
 
 /// The bootstrap requires an answer from each voter that is not older than this, in microseconds.
 /// So does the replacement of a member, for the new node id.
 pub(super) const ANSWER_MAX_AGE_US: u64 = 1_000_000;
 /// The time of a challenge that is due at once.
 const IMMEDIATELY: Time = Time(0);
-/// Number of replaced node ids that are remembered for each name.
-const MAX_SUPERSEDED: usize = 64;
-
-/// Number of challenges of a peer that are remembered. A peer has one open challenge for each
-/// possible address of this node.
-const MAX_RECEIVED_CHALLENGES: usize = 16;
-/// A peer that still repeats a challenge after this time does not receive the answers, in
-/// microseconds. It must be longer than the round-trip time.
-const ANSWER_TIMEOUT_US: u64 = 1_000_000;
 
 /// A node in the config file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,102 +116,6 @@ pub struct PeerConfig {
     pub address: NodeAddress,
     /// Whether it is a voter in the config file.
     pub voter: bool,
-}
-
-/// Another node, and its verified instance.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    /// The node as in the config file. For a peer that is not in the file: its first known address,
-    /// and no vote.
-    pub node: PeerConfig,
-    /// The IP address that messages are sent to. `None` if its host name was not resolved yet.
-    pub address: Option<SocketAddr>,
-    /// All possible IP addresses (`addresses`).
-    addresses: Vec<SocketAddr>,
-    /// Whether one of the configured addresses is a host name.
-    has_host_name: bool,
-    /// Its address in the config file, if the file contains it.
-    pub(super) file_address: Option<NodeAddress>,
-    /// Its address in the membership, or in a request to add it.
-    member_address: Option<NodeAddress>,
-    /// The address that it has stated itself, and when this expires.
-    announced: Option<(NodeAddress, Time)>,
-    /// Whether it has asked to join in its last answer, and has not been a member since.
-    wants_join: bool,
-    /// Its node id in the membership.
-    member_id: Option<NodeId>,
-    /// Whether it is or will become a voter, according to the latest known membership. Before the
-    /// bootstrap: according to the config file.
-    pub becomes_voter: bool,
-    /// Whether a client has asked to add it, and this is not done yet.
-    pub pending_join: bool,
-    /// Whether it is a peer only because it is a former member.
-    is_removed: bool,
-    /// Whether to challenge it soon: it may know the sender of a message from an unknown node, it
-    /// is supposed to be the leader, it has to learn that the two nodes are incompatible, or its
-    /// address has changed after a claim.
-    is_challenge_needed: bool,
-    /// The verified instance.
-    pub verified: Option<NodeInstance>,
-    /// Whether it was uninitialized when it last answered a challenge.
-    pub is_uninitialized: bool,
-    /// The cluster that it belonged to at that time, or 0.
-    pub cluster: ClusterId,
-    /// Whether this node belonged to another cluster at that time.
-    pub is_foreign: bool,
-    /// The fingerprint of the voters in its config file at that time.
-    pub(super) voters_in_file: u64,
-    /// Whether its config forbids the bootstrap.
-    pub(super) forbids_bootstrap: bool,
-    /// Whether its config file names no other voter. Stored, because each deadline depends on it.
-    is_only_voter_in_file: bool,
-    /// Whether it has a state machine. `None` if its release does not state this.
-    pub has_machine: Option<bool>,
-    pub versions: SupportedVersions,
-    pub priority: u8,
-    /// The tags of the verified instance. `None` while they have not arrived.
-    pub tags: Option<Tags>,
-    /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
-    pub heartbeat_us: u64,
-    /// When the verified instance was last heard.
-    pub heard_at: Option<Time>,
-    /// When a message of any instance was last processed. `heard_at` can be much earlier, because
-    /// the message may have waited in the socket buffer.
-    active_at: Option<Time>,
-    /// An instance that uses the name, but is not verified yet.
-    claimed: Option<NodeInstance>,
-    /// Whether it sends messages to an earlier boot id of this node. A `Hello` tells it the new
-    /// one.
-    has_stale_boot_id: bool,
-    /// Only on the leader: whether the verified node id was replaced by another one, or belongs to
-    /// this cluster without being in the membership.
-    not_in_membership: bool,
-    /// When any instance last used the name.
-    pub(super) name_used_at: Option<Time>,
-    /// When it last answered a challenge.
-    pub(super) answered_at: Option<Time>,
-    /// The open challenges, at most one for each address.
-    challenges: Vec<Challenge>,
-    /// The last challenges from its verified instance, and when each was first received.
-    received_challenges: VecDeque<(u64, Time)>,
-    /// Event number of the challenge that it answered last.
-    pub(super) answered_seq: u64,
-    /// Event number of the first verification of the current instance.
-    pub(super) verified_seq: u64,
-    /// Event number of the last change of its node id or address in the membership, or of the last
-    /// request to add it.
-    membership_seq: u64,
-    /// Number of challenges since the last answer, while it may be at one of several addresses.
-    address_attempts: u32,
-    /// When to challenge it next, if there is a reason to do so.
-    challenge_at: Time,
-    /// When it was last challenged.
-    challenged_at: Option<Time>,
-    /// Number of challenges since its last answer, or since the last event that required a prompt
-    /// challenge. It determines the time until the next one.
-    challenge_attempts: u32,
-    /// Node ids of this name that a newer one has replaced.
-    superseded: VecDeque<NodeId>,
 }
 
 /// Returns a stable hash (FNV-1a, 64 bits) of the names of all voters among these nodes, in any
@@ -297,9 +191,10 @@ impl PeerTable {
         moved_after_us: u64,
         now: Time,
     ) -> PeerTable {
-        let in_file = |node: PeerConfig| Peer {
-            file_address: Some(node.address.clone()),
-            ..Peer::new(node, now)
+        let in_file = |node: PeerConfig| {
+            let mut peer = Peer::new(node, now);
+            peer.location.in_file = Some(peer.node.address.clone());
+            peer
         };
         let mut peers: Vec<Peer> = neighbors.into_iter().map(in_file).collect();
         peers.sort_by(|a, b| a.node.name.cmp(&b.node.name));
@@ -368,7 +263,7 @@ impl PeerTable {
         let verified = self.peers.iter().enumerate();
         let verified = verified.filter_map(|(at, peer)| Some((peer.verified?.node_id, at)));
         assert_eq!(verified.collect::<BTreeMap<_, _>>(), self.verified, "the index is outdated");
-        let joining = self.peers.iter().filter(|peer| peer.pending_join).count();
+        let joining = self.peers.iter().filter(|peer| peer.listing.pending_join).count();
         assert!(joining <= 1, "{joining} nodes are being added at the same time");
         self.peers.iter().for_each(|peer| peer.check(self.last_event));
     }
@@ -390,9 +285,9 @@ impl PeerTable {
         let has_node_id =
             |peer: &&mut Peer| peer.verified.is_some_and(|it| it.node_id == from.node_id);
         let Some(peer) = self.peers.get_mut(position).filter(has_node_id) else { return false };
-        peer.active_at = Some(now);
+        peer.contact.active_at = Some(now);
         if peer.verified == Some(from) {
-            peer.heard_at = Some(self.caught_up_at);
+            peer.contact.heard_at = Some(self.caught_up_at);
             return true;
         }
         peer.claim(from, now);
@@ -405,8 +300,8 @@ impl PeerTable {
     pub fn on_stale_boot_id(&mut self, from: NodeInstance, now: Time) {
         if let Some(&position) = self.verified.get(&from.node_id) {
             let peer = &mut self.peers[position];
-            if !peer.has_stale_boot_id {
-                peer.has_stale_boot_id = true;
+            if !peer.challenges.has_stale_boot_id {
+                peer.challenges.has_stale_boot_id = true;
                 peer.challenge_soon(now);
             }
         }
@@ -437,14 +332,14 @@ impl PeerTable {
     ) -> Option<HelloOutcome> {
         let position = self.position_of(&hello.name).ok()?;
         let peer = &mut self.peers[position];
-        peer.active_at = Some(now);
+        peer.contact.active_at = Some(now);
         if is_superseded {
             return Some(HelloOutcome::Superseded(position));
         }
-        peer.name_used_at = Some(now);
+        peer.contact.name_used_at = Some(now);
         let Some(challenge) = peer.answered(hello.answer) else {
             if peer.verified == Some(from) {
-                peer.heard_at = Some(self.caught_up_at);
+                peer.contact.heard_at = Some(self.caught_up_at);
                 // The peer may have moved to another address, although its messages still arrive.
                 if peer.lacks_answer(hello.challenge, now) {
                     peer.claim(from, now);
@@ -466,37 +361,29 @@ impl PeerTable {
         }
         if is_new {
             self.last_event += 1;
-            peer.verified_seq = self.last_event;
-            peer.tags = (!hello.has_tags).then(Tags::new);
+            peer.contact.verified_seq = self.last_event;
+            peer.profile.tags = (!hello.has_tags).then(Tags::new);
         }
-        peer.answered_seq = challenge.seq;
+        peer.contact.answered_seq = challenge.seq;
         let has_moved = peer.address.replace(challenge.address) != Some(challenge.address);
         peer.verified = Some(from);
-        (peer.is_uninitialized, peer.cluster) = (hello.is_uninitialized, cluster);
-        peer.is_foreign = is_foreign;
-        (peer.voters_in_file, peer.versions) = (hello.voters, hello.versions);
-        peer.heartbeat_us = hello.settings.heartbeat_us;
-        peer.forbids_bootstrap = hello.settings.forbids_bootstrap;
-        let alone = PeerConfig { voter: true, ..peer.node.clone() };
-        peer.is_only_voter_in_file = hello.voters == fingerprint([&alone].into_iter());
-        peer.has_machine = hello.settings.has_machine;
-        peer.priority = hello.priority.unwrap_or(DEFAULT_PRIORITY);
-        peer.wants_join = hello.wants_join && peer.member_id != Some(from.node_id);
+        peer.set_profile(hello, cluster, is_foreign);
+        peer.listing.wants_join = hello.wants_join && peer.listing.member_id != Some(from.node_id);
         // The address of an earlier node with this name has to expire.
-        if let Some((address, until)) = &mut peer.announced
+        if let Some((address, until)) = &mut peer.location.announced
             && hello.address.as_ref() == Some(address)
             && (hello.wants_join || hello.is_uninitialized)
         {
             *until = now.plus(ANNOUNCEMENT_US);
         }
-        peer.claimed = None;
-        peer.is_challenge_needed = false;
-        peer.has_stale_boot_id = false;
-        peer.heard_at = Some(self.caught_up_at);
-        peer.answered_at = Some(now);
-        peer.challenges.clear();
-        peer.address_attempts = 0;
-        peer.challenge_attempts = 0;
+        peer.contact.claimed = None;
+        peer.challenges.is_needed = false;
+        peer.challenges.has_stale_boot_id = false;
+        peer.contact.heard_at = Some(self.caught_up_at);
+        peer.contact.answered_at = Some(now);
+        peer.challenges.open.clear();
+        peer.location.attempts = 0;
+        peer.challenges.attempts = 0;
         peer.forget_previous_address(&self.host_names);
         if is_new {
             self.index_verified();
@@ -508,142 +395,13 @@ impl PeerTable {
     /// Records the tags of a verified node.
     pub fn set_tags(&mut self, node_id: NodeId, tags: Tags) {
         if let Some(&position) = self.verified.get(&node_id) {
-            self.peers[position].tags = Some(tags);
+            self.peers[position].profile.tags = Some(tags);
         }
     }
 
     /// Returns the names of the matching peers, in order.
     pub fn names(&self, which: impl Fn(&Peer) -> bool) -> Vec<String> {
         self.peers.iter().filter(|peer| which(peer)).map(|peer| peer.node.name.clone()).collect()
-    }
-}
-
-impl Peer {
-    fn new(node: PeerConfig, now: Time) -> Peer {
-        Peer {
-            address: node.address.socket_addr(),
-            addresses: Vec::new(),
-            has_host_name: false,
-            file_address: None,
-            member_address: None,
-            announced: None,
-            wants_join: false,
-            member_id: None,
-            becomes_voter: node.voter,
-            node,
-            pending_join: false,
-            is_removed: false,
-            is_challenge_needed: false,
-            verified: None,
-            is_uninitialized: false,
-            is_foreign: false,
-            cluster: ClusterId(0),
-            voters_in_file: 0,
-            forbids_bootstrap: false,
-            is_only_voter_in_file: false,
-            has_machine: None,
-            versions: SupportedVersions::default(),
-            priority: DEFAULT_PRIORITY,
-            tags: None,
-            heartbeat_us: 0,
-            heard_at: None,
-            active_at: None,
-            claimed: None,
-            has_stale_boot_id: false,
-            not_in_membership: false,
-            name_used_at: None,
-            answered_at: None,
-            challenges: Vec::new(),
-            received_challenges: VecDeque::new(),
-            answered_seq: 0,
-            verified_seq: 0,
-            membership_seq: 0,
-            address_attempts: 0,
-            challenge_at: now,
-            challenged_at: None,
-            challenge_attempts: 0,
-            superseded: VecDeque::new(),
-        }
-    }
-
-    /// Asserts that the fields agree. `last_event` is the number of the last event in the table.
-    fn check(&self, last_event: u64) {
-        let name = &self.node.name;
-        // The Raft algorithm relies on sending messages to each verified node.
-        assert!(self.verified.is_none() || self.address.is_some(), "{name} has lost its address");
-        assert!(self.configured_addresses().next().is_some(), "{name} has no configured address");
-        assert!(
-            !self.is_uninitialized || self.cluster.0 == 0,
-            "{name} is uninitialized in a cluster"
-        );
-        assert!(!self.pending_join || !self.is_removed, "{name} is being added and is removed");
-        let latest = self.answered_seq.max(self.verified_seq).max(self.membership_seq);
-        assert!(latest <= last_event, "{name} has event {latest} of {last_event}");
-    }
-
-    /// Returns whether a node that was removed from the cluster should challenge this peer: the
-    /// peer may have added it again, or may know who did.
-    pub fn may_know_of_return(&self) -> bool {
-        self.is_claimed() || self.is_challenge_needed || self.has_stale_boot_id
-    }
-
-    /// Returns when it last answered, if it is a voter in the config file and belongs to another
-    /// cluster.
-    pub fn foreign_voter_at(&self) -> Option<Time> {
-        self.answered_at.filter(|_| self.is_foreign && self.node.voter)
-    }
-
-    /// Returns whether the config file of the verified instance would let it create a cluster
-    /// alone.
-    pub fn may_bootstrap_alone(&self) -> bool {
-        !self.forbids_bootstrap && self.is_only_voter_in_file
-    }
-
-    /// Returns whether an instance uses this name that is not verified yet.
-    pub fn is_claimed(&self) -> bool {
-        self.claimed.is_some()
-    }
-
-    /// Returns whether a newer node id has replaced this one. A node id in the membership is never
-    /// replaced, because the newer one may come from a start with an empty directory by mistake. A
-    /// node that is being added may also return with an older log. Before a node id is a member,
-    /// all node ids with empty logs are valid.
-    pub fn is_superseded(&self, node_id: NodeId, is_uninitialized: bool) -> bool {
-        let is_valid = self.member_id == Some(node_id)
-            || self.member_id.is_none() && is_uninitialized
-            || self.pending_join;
-        !is_valid && self.superseded.contains(&node_id)
-    }
-
-    fn supersede(&mut self, node_id: NodeId) {
-        if self.superseded.len() == MAX_SUPERSEDED {
-            self.superseded.pop_front();
-        }
-        self.superseded.push_back(node_id);
-    }
-
-    /// Records a challenge from the verified instance. Returns whether the instance has repeated
-    /// the same challenge for some time, because it does not receive the answers.
-    fn lacks_answer(&mut self, challenge: u64, now: Time) -> bool {
-        let mut known = self.received_challenges.iter();
-        if let Some((_, first_at)) = known.find(|(value, _)| *value == challenge) {
-            return now.since(*first_at) >= ANSWER_TIMEOUT_US;
-        }
-        if challenge != 0 {
-            if self.received_challenges.len() == MAX_RECEIVED_CHALLENGES {
-                self.received_challenges.pop_front();
-            }
-            self.received_challenges.push_back((challenge, now));
-        }
-        false
-    }
-
-    fn claim(&mut self, instance: NodeInstance, now: Time) {
-        (self.name_used_at, self.active_at) = (Some(now), Some(now));
-        if self.claimed != Some(instance) {
-            self.claimed = Some(instance);
-            self.challenge_soon(now);
-        }
     }
 }
 
@@ -660,11 +418,11 @@ impl PeerTable {
             let node_id = |member: &Member| member.node_id;
             let moved = was.zip(is).is_some_and(|(was, is)| was.address != is.address);
             if moved || was.and_then(node_id) != is.and_then(node_id) {
-                peer.membership_seq = self.last_event;
+                peer.listing.membership_seq = self.last_event;
             }
             if moved {
-                peer.challenge_at = IMMEDIATELY;
-                peer.challenge_attempts = 0;
+                peer.challenges.due_at = IMMEDIATELY;
+                peer.challenges.attempts = 0;
             }
         }
     }
@@ -686,7 +444,8 @@ impl PeerTable {
         self.newer_log.take_if(|(_, log)| log.members.cluster != cluster);
         // The next answer shows whether such a peer still belongs to another cluster.
         for peer in &mut self.peers {
-            peer.is_challenge_needed |= peer.cluster.0 != 0 && peer.cluster != cluster;
+            peer.challenges.is_needed |=
+                peer.profile.cluster.0 != 0 && peer.profile.cluster != cluster;
         }
     }
 
@@ -757,52 +516,54 @@ impl PeerTable {
         let members = members.unwrap_or(&empty);
         let own_name = self.own_name.clone();
         for peer in &mut self.peers {
-            peer.is_removed = false;
-            peer.member_id = None;
+            peer.listing.is_removed = false;
+            peer.listing.member_id = None;
             // An address in a request remains valid until the request has ended.
-            peer.member_address.take_if(|_| !peer.pending_join);
+            peer.location.as_member.take_if(|_| !peer.listing.pending_join);
         }
         // If a name has several former members, the latest one is processed last.
         let is_gone = |name: &String| *name != own_name && members.named(name).is_none();
         for former in members.removed.iter().filter(|former| is_gone(&former.name)) {
             let peer = self.peer(&former.name, &former.address);
-            if !peer.pending_join {
-                peer.is_removed = true;
-                peer.member_address = Some(former.address.clone());
+            if !peer.listing.pending_join {
+                peer.listing.is_removed = true;
+                peer.location.as_member = Some(former.address.clone());
             }
         }
         for member in members.members.iter().filter(|member| member.name != own_name) {
             let peer = self.peer(&member.name, &member.address);
-            peer.becomes_voter = member.role != MemberRole::Learner;
-            peer.member_id = member.node_id;
-            peer.wants_join &= peer.verified.map(|instance| instance.node_id) != member.node_id;
+            peer.listing.becomes_voter = member.role != MemberRole::Learner;
+            peer.listing.member_id = member.node_id;
+            peer.listing.wants_join &=
+                peer.verified.map(|instance| instance.node_id) != member.node_id;
             // A successor with this name can then state another address without delay.
-            peer.announced.take_if(|(address, _)| *address == member.address);
-            peer.member_address = Some(member.address.clone());
+            peer.location.announced.take_if(|(address, _)| *address == member.address);
+            peer.location.as_member = Some(member.address.clone());
         }
         let introduced: Vec<Member> = self.hints().flat_map(|hint| hint.members.clone()).collect();
         for member in introduced.iter().filter(|member| member.name != own_name) {
             let peer = self.peer(&member.name, &member.address);
-            peer.becomes_voter = member.role != MemberRole::Learner;
-            peer.is_removed = false;
-            peer.member_address = Some(member.address.clone());
+            peer.listing.becomes_voter = member.role != MemberRole::Learner;
+            peer.listing.is_removed = false;
+            peer.location.as_member = Some(member.address.clone());
         }
         let is_member = |name: &String| {
             members.named(name).is_some() || introduced.iter().any(|member| member.name == *name)
         };
         self.peers.retain(|peer| {
-            peer.file_address.is_some()
-                || peer.pending_join
-                || peer.is_removed
-                || peer.announced.is_some()
+            peer.location.in_file.is_some()
+                || peer.listing.pending_join
+                || peer.listing.is_removed
+                || peer.location.announced.is_some()
                 || is_member(&peer.node.name)
         });
         self.update_addresses();
         self.remove_unused_names();
         for member in members.members.iter().filter(|member| member.name != own_name) {
             let peer = self.by_name(&member.name);
-            let is_peer =
-                peer.is_some_and(|peer| peer.member_id == member.node_id && !peer.is_removed);
+            let is_peer = peer.is_some_and(|peer| {
+                peer.listing.member_id == member.node_id && !peer.listing.is_removed
+            });
             assert!(is_peer, "the member {} has the peer {peer:?}", member.name);
         }
     }
@@ -812,30 +573,31 @@ impl PeerTable {
         self.last_event += 1;
         let seq = self.last_event;
         let peer = self.peer(name, address);
-        peer.pending_join = true;
-        peer.member_id = None;
-        peer.member_address = Some(address.clone());
-        peer.not_in_membership = false;
-        peer.is_removed = false;
-        peer.claimed = None;
-        peer.challenge_at = IMMEDIATELY;
-        peer.challenge_attempts = 0;
+        peer.listing.pending_join = true;
+        peer.listing.member_id = None;
+        peer.location.as_member = Some(address.clone());
+        peer.listing.not_in_membership = false;
+        peer.listing.is_removed = false;
+        peer.contact.claimed = None;
+        peer.challenges.due_at = IMMEDIATELY;
+        peer.challenges.attempts = 0;
         // Earlier answers may come from an instance that has been replaced since.
-        peer.membership_seq = seq;
+        peer.listing.membership_seq = seq;
         self.update_addresses();
     }
 
     /// Ends a request to add this node. The caller must call `update` afterwards.
     pub fn drop_pending_join(&mut self, name: &str) {
         if let Some(peer) = self.by_name_mut(name) {
-            peer.pending_join = false;
+            peer.listing.pending_join = false;
         }
     }
 
     /// Returns a node that is to become a member, if it has answered a challenge since the request.
     pub fn pending_join(&self, name: &str) -> Option<&Peer> {
         let peer = self.by_name(name)?;
-        (peer.verified.is_some() && peer.answered_seq > peer.membership_seq).then_some(peer)
+        (peer.verified.is_some() && peer.contact.answered_seq > peer.listing.membership_seq)
+            .then_some(peer)
     }
 
     pub fn by_name(&self, name: &str) -> Option<&Peer> {
@@ -890,7 +652,7 @@ impl PeerTable {
         }
         let mut next: Option<Membership> = None;
         for learner in learners {
-            let is_worker = self.by_name(&learner.name).is_some_and(|peer| peer.wants_join);
+            let is_worker = self.by_name(&learner.name).is_some_and(|peer| peer.listing.wants_join);
             let mut before = next.as_ref().unwrap_or(members).clone();
             // The previous worker does not become a former member (`cluster::joins`).
             before.members.retain(|member| !is_worker || member.name != learner.name);
@@ -908,9 +670,9 @@ impl PeerTable {
         let instance = peer.verified?;
         // An older answer may come from an instance that was itself replaced by the current
         // member. The current member would then be excluded for good.
-        let recent = peer.answered_seq > peer.membership_seq
-            && peer.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
-        let ours = peer.is_uninitialized || peer.cluster == members.cluster;
+        let recent = peer.contact.answered_seq > peer.listing.membership_seq
+            && peer.contact.answered_at.is_some_and(|at| now.since(at) <= ANSWER_MAX_AGE_US);
+        let ours = peer.profile.is_uninitialized || peer.profile.cluster == members.cluster;
         // This is called after each commit, so the cheap conditions come first.
         if !ours
             || !recent
@@ -934,12 +696,12 @@ impl PeerTable {
     /// nodes, `members` is `None`.
     pub fn update_unlisted(&mut self, members: Option<&Membership>) {
         for peer in &mut self.peers {
-            peer.not_in_membership = match (members, peer.verified) {
+            peer.listing.not_in_membership = match (members, peer.verified) {
                 (Some(members), Some(NodeInstance { node_id: verified, .. })) => {
                     let former = members.was_removed(verified);
                     let member = members.named(&peer.node.name);
                     let superseded = former && member.is_some_and(|m| m.node_id.is_some());
-                    let ours = peer.cluster == members.cluster;
+                    let ours = peer.profile.cluster == members.cluster;
                     !members.is_member(verified) && (superseded || ours && !former)
                 }
                 _ => false,
@@ -966,14 +728,14 @@ impl PeerTable {
         let others = members.members.iter().filter_map(|member| member.node_id);
         for node_id in others.filter(|node_id| *node_id != own.0) {
             let peer = self.by_node_id(node_id)?;
-            lowest = lowest.common(peer.versions.highest());
-            min_features = min_features.max(peer.versions.features.oldest);
+            lowest = lowest.common(peer.profile.versions.highest());
+            min_features = min_features.max(peer.profile.versions.features.oldest);
         }
         let new_members = members.members.iter().filter(|member| member.node_id.is_none());
         for peer in new_members.filter_map(|member| self.by_name(&member.name)) {
             let is_running = peer.verified.is_some() && self.is_heard(&peer.node.name, now);
-            let is_ours = peer.is_uninitialized || peer.cluster == members.cluster;
-            let versions = peer.versions.highest();
+            let is_ours = peer.profile.is_uninitialized || peer.profile.cluster == members.cluster;
+            let versions = peer.profile.versions.highest();
             let can_join =
                 versions.features >= min_features && versions.program >= members.versions.program;
             if is_running && is_ours && can_join {
@@ -984,15 +746,9 @@ impl PeerTable {
     }
 }
 
-impl Peer {
-    /// Returns whether it can be a member of a cluster with these versions.
-    pub fn supports(&self, cluster: ClusterVersions) -> bool {
-        self.versions.support(cluster)
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::peer::{MAX_RECEIVED_CHALLENGES, MAX_SUPERSEDED};
     use super::*;
     use crate::types::ids::BootId;
     use crate::types::membership::RemovedMember;
@@ -1045,7 +801,7 @@ mod tests {
     fn the_number_of_remembered_challenges_is_limited() {
         let peer = &mut challenged().0.peers[0];
         (1..=100).for_each(|challenge| assert!(!peer.lacks_answer(challenge, Time(0))));
-        assert_eq!(peer.received_challenges.len(), MAX_RECEIVED_CHALLENGES);
+        assert_eq!(peer.challenges.received.len(), MAX_RECEIVED_CHALLENGES);
     }
 
     #[test]

@@ -3,20 +3,21 @@
 
 use crate::types::rng::SecureRng;
 
-use super::{Challenge, IMMEDIATELY, Peer, PeerTable, Time};
+use super::peer::Challenge;
+use super::{IMMEDIATELY, Peer, PeerTable, Time};
 
 impl PeerTable {
     /// Makes the challenge of this peer due, independent of all conditions.
     pub fn make_challenge_due(&mut self, position: usize) {
         let peer = &mut self.peers[position];
-        peer.has_stale_boot_id = true;
-        peer.challenge_at = IMMEDIATELY;
+        peer.challenges.has_stale_boot_id = true;
+        peer.challenges.due_at = IMMEDIATELY;
     }
 
     /// Returns the values of the open challenges of each peer.
     pub fn open_challenges(&self) -> impl Iterator<Item = Vec<u64>> {
         let value = |challenge: &Challenge| challenge.value;
-        self.peers.iter().map(move |peer| peer.challenges.iter().map(value).collect())
+        self.peers.iter().map(move |peer| peer.challenges.open.iter().map(value).collect())
     }
 
     /// Generates the challenges for all addresses of a peer.
@@ -32,21 +33,24 @@ impl PeerTable {
     /// verifications of other peers, afterwards with the changes of the membership.
     pub fn normalize(&mut self, uninitialized: bool, is_bootstrap_node: bool, now: Time) {
         for peer in &mut self.peers {
-            assert!(!peer.pending_join && !peer.is_removed, "no request is expected: {peer:?}");
-            peer.heard_at = None;
-            peer.active_at = None;
-            peer.claimed = None;
-            peer.has_stale_boot_id = false;
-            peer.not_in_membership = false;
-            peer.is_challenge_needed = false;
-            peer.name_used_at = None;
-            peer.received_challenges.clear();
-            peer.answered_at = peer.verified.map(|_| now);
-            peer.challenge_at = Time(u64::MAX);
-            peer.challenged_at = None;
-            peer.challenge_attempts = 0;
+            assert!(
+                !peer.listing.pending_join && !peer.listing.is_removed,
+                "no request is expected: {peer:?}"
+            );
+            peer.contact.heard_at = None;
+            peer.contact.active_at = None;
+            peer.contact.claimed = None;
+            peer.challenges.has_stale_boot_id = false;
+            peer.listing.not_in_membership = false;
+            peer.challenges.is_needed = false;
+            peer.contact.name_used_at = None;
+            peer.challenges.received.clear();
+            peer.contact.answered_at = peer.verified.map(|_| now);
+            peer.challenges.due_at = Time(u64::MAX);
+            peer.challenges.sent_at = None;
+            peer.challenges.attempts = 0;
             // Only the address of the next challenge matters.
-            peer.address_attempts %= 2;
+            peer.location.attempts %= 2;
         }
         // All answers belong to the current round.
         self.round = 1;
@@ -54,14 +58,14 @@ impl PeerTable {
     }
 
     fn normalize_order(&mut self, uninitialized: bool, is_bootstrap_node: bool) {
-        let verified: Vec<u64> = self.peers.iter().map(|peer| peer.verified_seq).collect();
+        let verified: Vec<u64> = self.peers.iter().map(|peer| peer.contact.verified_seq).collect();
         for (position, peer) in self.peers.iter_mut().enumerate() {
             let others = verified.iter().enumerate().filter(|(other, _)| *other != position);
             let last_verified = others.map(|(_, seq)| *seq).max().unwrap_or(0);
             let reference = match (uninitialized, is_bootstrap_node) {
                 (true, true) => last_verified,
                 (true, false) => 0,
-                (false, _) => peer.membership_seq,
+                (false, _) => peer.listing.membership_seq,
             };
             // Only the order relative to `reference` matters.
             let order = |event: u64| match event {
@@ -69,16 +73,16 @@ impl PeerTable {
                 _ if event < reference || reference == 0 => 1,
                 _ => 3,
             };
-            peer.answered_seq = order(peer.answered_seq);
-            for challenge in &mut peer.challenges {
+            peer.contact.answered_seq = order(peer.contact.answered_seq);
+            for challenge in &mut peer.challenges.open {
                 challenge.seq = order(challenge.seq);
             }
-            peer.verified_seq = if uninitialized && is_bootstrap_node {
-                2 * u64::from(peer.verified_seq > 0)
+            peer.contact.verified_seq = if uninitialized && is_bootstrap_node {
+                2 * u64::from(peer.contact.verified_seq > 0)
             } else {
                 0
             };
-            peer.membership_seq = 2 * u64::from(peer.membership_seq > 0);
+            peer.listing.membership_seq = 2 * u64::from(peer.listing.membership_seq > 0);
         }
         self.last_event = 3;
     }
@@ -86,31 +90,20 @@ impl PeerTable {
     /// Hashes the fields of the peers that can differ between two normalized tables.
     pub fn hash_all(&self, hasher: &mut impl std::hash::Hasher) {
         for peer in &self.peers {
-            let Peer {
-                address,
-                verified,
-                is_uninitialized,
-                cluster,
-                answered_seq,
-                verified_seq,
-                membership_seq,
-                ..
-            } = peer;
-            let known = (address, verified, is_uninitialized, cluster, &peer.superseded);
-            let order = (
-                &peer.challenges,
-                answered_seq,
-                verified_seq,
-                membership_seq,
-                peer.address_attempts,
-            );
+            let Peer { address, verified, profile, listing, contact, .. } = peer;
+            let known =
+                (address, verified, profile.is_uninitialized, profile.cluster, &listing.superseded);
+            let events = (contact.answered_seq, contact.verified_seq, listing.membership_seq);
+            let order = (&peer.challenges.open, events, peer.location.attempts);
             std::hash::Hash::hash(&(known, order), hasher);
         }
     }
 
     /// A planted bug: accepts outdated answers as recent ones.
     pub fn bug_accepts_outdated_answers(&mut self) {
-        self.peers.iter_mut().for_each(|peer| (peer.verified_seq, peer.membership_seq) = (0, 0));
+        self.peers
+            .iter_mut()
+            .for_each(|peer| (peer.contact.verified_seq, peer.listing.membership_seq) = (0, 0));
     }
 
     /// A planted bug: acts as if it had already waited long enough for missing voters.

@@ -11,9 +11,14 @@ use crate::types::membership::versions::{ClusterVersions, level_limit};
 /// `None` if this is not known (`PeerTable::common_versions`).
 pub fn common_versions(cx: &Context, members: &Membership, now: Time) -> Option<ClusterVersions> {
     let own = (cx.raft.me().node_id, cx.config.versions);
-    let common = cx.peers.common_versions(members, own, now)?;
+    Some(cx.peers.common_versions(members, own, now)?.common(allowed_versions(cx)))
+}
+
+/// Returns the highest versions that this node supports and that its config allows.
+pub fn allowed_versions(cx: &Context) -> ClusterVersions {
     let limit = level_limit(cx.config.max_feature_level).max(cx.config.versions.features.oldest);
-    Some(ClusterVersions { features: common.features.min(limit), ..common })
+    let highest = cx.config.versions.highest();
+    ClusterVersions { features: highest.features.min(limit), ..highest }
 }
 
 /// Stops this node if it does not support these versions of the cluster.

@@ -6,7 +6,8 @@
 //! so that `Status` already shows it.
 //!
 //! The leader keeps a limited number of permits. So only the oldest undecided changes are sent, and
-//! the others wait here.
+//! the others wait here. The removal of a learner also waits while the leader is busy with another change.
+//! Workers often leave together, and their order has no effect.
 
 use serde_json::{Map, Value, json};
 
@@ -23,7 +24,7 @@ use crate::types::membership::ConfChange;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::{MAX_MEMBERS, MAX_VOTERS, Member, MemberRole, Membership};
 
-use super::{Deadline, Delivery, PendingRequest};
+use super::{Deadline, Delivery, PendingRequest, RequestState};
 
 /// A configuration change and its progress.
 #[derive(Debug)]
@@ -61,7 +62,7 @@ impl<T> ConfChanges<T> {
     }
 
     /// Processes the leader's reply to a change.
-    pub(crate) fn on_reply(&mut self, reply: ConfChangeReply) {
+    pub(crate) fn on_reply(&mut self, reply: ConfChangeReply, cluster: &Cluster, now: Time) {
         // Ignore late replies to a message that contained another permit.
         let is_match = |change: &&mut PendingRequest<T, PendingConfChange>| {
             let PendingConfChange { message, outcome, .. } = &change.content;
@@ -69,7 +70,14 @@ impl<T> ConfChanges<T> {
         };
         let Some(change) = self.pending.iter_mut().find(is_match) else { return };
         let PendingConfChange { message, delivery, outcome } = &mut change.content;
+        let retry_at = now.plus(self.retry_interval_us / 2);
+        let may_wait = retry_at < change.deadline.at && removes_learner(&message.change, cluster);
         match reply.outcome {
+            ConfChangeOutcome::Refused(ConfChangeError::AnotherChange) if may_wait => {
+                message.permit = None;
+                change.may_have_taken_effect = false;
+                *delivery = Delivery { state: RequestState::Sent { retry_at }, attempts: 0 };
+            }
             ConfChangeOutcome::Permitted(permit) => {
                 message.permit = Some(permit);
                 change.may_have_taken_effect = false;
@@ -151,6 +159,11 @@ impl<T> PendingRequest<T, PendingConfChange> {
             None => self.fail(error),
         }
     }
+}
+
+fn removes_learner(change: &ConfChange, cluster: &Cluster) -> bool {
+    let ConfChange::Remove { name } = change else { return false };
+    cluster.members().and_then(|it| it.named(name)).is_some_and(|it| it.role == MemberRole::Learner)
 }
 
 /// Returns the reply to a successful change: the members in the format of the config file.

@@ -178,6 +178,10 @@ impl<T> PendingRequests<T> {
             }
             RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, *change),
             RequestKind::Compare => self.comparisons.add(ticket, deadline),
+            RequestKind::Until(condition) => {
+                let reason = format!("only a RaftNode answers {condition}");
+                self.results.push((ticket, Err(RequestError::Invalid { reason })));
+            }
             RequestKind::Invalid { reason } => {
                 self.results.push((ticket, Err(RequestError::Invalid { reason })));
             }

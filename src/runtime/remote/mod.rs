@@ -178,6 +178,10 @@ impl Remote {
             let reason = "a function cannot be sent to another process".to_string();
             return Err(RequestError::Invalid { reason });
         }
+        if let RequestKind::Until(condition) = request.kind {
+            let reason = format!("{condition} concerns a node, so send it to a RaftNode");
+            return Err(RequestError::Invalid { reason });
+        }
         if let RequestKind::Read { is_local, .. } = &mut request.kind {
             // Another node may have answered the earlier commands.
             *is_local &= !request.is_after_commands;

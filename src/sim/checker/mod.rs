@@ -271,7 +271,12 @@ impl ClusterHistory {
     fn check_failure(&self, cluster: &Cluster) -> PropertyResult {
         match cluster.suspected_failure() {
             // An obsolete log and an unsupported version are not safety violations.
-            None | Some(Failure::LogObsolete(_) | Failure::UnsupportedVersions { .. }) => Ok(()),
+            None
+            | Some(
+                Failure::LogObsolete(_)
+                | Failure::UnsupportedVersions { .. }
+                | Failure::TooOldToJoin { .. },
+            ) => Ok(()),
             Some(failure) => broken(&NO_FAILURE, failure.to_string()),
         }
     }

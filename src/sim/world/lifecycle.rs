@@ -115,6 +115,7 @@ impl SimWorld {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
+                sees_closed_ports: self.closed_port_permille != (0, 0),
                 unix_start_us: Some(1_800_000_000_000_000),
                 max_feature_level,
                 priority: node.priority,

@@ -25,6 +25,7 @@ mod step;
 pub(crate) mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -61,6 +62,7 @@ pub(crate) type StepResult = Result<(), Box<Violation>>;
 /// A scheduled event. `WorkDone` is ignored if the node has been restarted since.
 pub(crate) enum WorldEvent {
     DatagramArrived { from: usize, to: Site, bytes: Vec<u8> },
+    PortClosed { node: usize, address: SocketAddr, quote: Vec<u8> },
     WorkDone { node: usize, start: u64, work: NodeWork },
     LookupDone { node: usize, start: u64, host: usize, sites: Vec<Site> },
     ClientRequest(usize),
@@ -119,6 +121,8 @@ pub(crate) struct Simulator {
     last_host_ticket: u64,
     pub(super) versions: Versions,
     pub(super) name_service: NameService,
+    /// The rates of true and false answers "port unreachable". They last when the other faults end.
+    closed_port_permille: (u32, u32),
     pub(super) trace: Trace,
     pub(super) steps: u64,
     /// See `Report`.
@@ -172,6 +176,10 @@ impl Environment for Simulator {
                 return world.on_work_done(node, work);
             }
             WorldEvent::WorkDone { .. } => {}
+            WorldEvent::PortClosed { node, address, quote } => {
+                let (now, running) = (world.now, world.nodes[node].running.as_mut());
+                running.map(|it| it.enqueue(NodeEvent::PortClosed(address, quote), now));
+            }
             WorldEvent::LookupDone { node, start, host, sites } => {
                 world.on_lookup_done(node, start, host, &sites)
             }
@@ -234,6 +242,7 @@ impl SimWorld {
             last_host_ticket: FIRST_HOST_TICKET,
             versions: Versions::new(nodes.len()),
             name_service: NameService::new(&faults),
+            closed_port_permille: (faults.closed_port_permille, faults.false_closed_port_permille),
             trace,
             steps: 0,
             resumed_snapshots: 0,
@@ -353,6 +362,21 @@ impl SimWorld {
         let now = self.now;
         if let Some(running) = self.nodes[to].running.as_mut().filter(|_| is_open) {
             running.enqueue(NodeEvent::Datagram(bytes), now);
+        }
+    }
+
+    /// Sometimes answers a datagram with "port unreachable".
+    fn reject(&mut self, (from, to): (usize, usize), address: SocketAddr, datagram: &[u8]) {
+        let permille = match (self.network.is_open(from, to), self.closed_port_permille) {
+            (true, (permille, _)) if self.running(to).is_none() => permille,
+            (false, (_, 1..)) if (from + to).is_multiple_of(2) => 1_000,
+            (_, (_, permille)) => permille,
+        };
+        if permille > 0 && self.rng.permille(permille) {
+            let [there, back] = [(); 2].map(|()| self.env.network.draw_delay(&self.env.faults));
+            let quote = datagram[..datagram.len().min(64)].to_vec();
+            let event = WorldEvent::PortClosed { node: from, address, quote };
+            self.schedule(self.now + there + back, event);
         }
     }
 

@@ -94,6 +94,7 @@ impl SimWorld {
             let Some(to) = self.node_at(site) else { continue };
             let (now, link) = (self.now, (node_index * 16 + to) as u64);
             self.trace.mark([now, 5, link, crc32fast::hash(bytes).into()]);
+            self.reject((node_index, to), address, bytes);
             for arrival in self.env.network.send(now, (node_index, to), bytes, &self.env.faults) {
                 let event = WorldEvent::DatagramArrived {
                     from: node_index,

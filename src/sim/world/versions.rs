@@ -140,5 +140,8 @@ fn own_rise(cluster: &Cluster) -> Option<(Index, Term)> {
 
 /// Returns whether the node has failed because it does not support the version of the cluster.
 pub(super) fn is_too_old(cluster: &Cluster) -> bool {
-    matches!(cluster.failure(), Some(Failure::UnsupportedVersions { .. }))
+    matches!(
+        cluster.failure(),
+        Some(Failure::UnsupportedVersions { .. } | Failure::TooOldToJoin { .. })
+    )
 }

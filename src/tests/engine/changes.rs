@@ -14,7 +14,11 @@ fn result_after(replies: Vec<(Option<Permit>, ConfChangeOutcome, bool)>) -> Requ
     requests.add(7, Request::remove_member("node0"), now);
     requests.send(node_cluster, None, usize::MAX, now);
     for (permit, outcome, sends) in replies {
-        requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit, outcome });
+        requests.conf_changes.on_reply(
+            ConfChangeReply { id: 1, permit, outcome },
+            node_cluster,
+            now,
+        );
         if sends {
             requests.send(node_cluster, None, usize::MAX, now);
         }

@@ -411,7 +411,11 @@ fn a_change_is_answered_after_its_local_commit() {
     let members = node_cluster.members().unwrap().clone();
     let (index, term) = (node_cluster.raft().commit_index().next(), node_cluster.raft().term());
     let outcome = ConfChangeOutcome::Done { index, term, members };
-    requests.conf_changes.on_reply(ConfChangeReply { id: 1, permit: None, outcome });
+    requests.conf_changes.on_reply(
+        ConfChangeReply { id: 1, permit: None, outcome },
+        node_cluster,
+        now,
+    );
     assert_eq!(results_at(&mut requests, node_cluster, now), [], "not committed at this node yet");
     let value = cluster.command(leader, json!("one more"));
     cluster.run_until(SECOND, |cluster| cluster.is_answered(value));

@@ -44,7 +44,7 @@ fn an_uninitialized_voter_may_join_a_cluster_after_it_was_verified() {
     world.start(a);
     world.run_for(300 * MS);
     let uninitialized = |world: &World| {
-        world.protocol(a).peers().iter().filter(|peer| peer.is_uninitialized).count()
+        world.protocol(a).peers().iter().filter(|peer| peer.profile.is_uninitialized).count()
     };
     assert_eq!(uninitialized(&world), 3);
     // Then c sends the record to b and d, which join its cluster.

@@ -11,6 +11,7 @@ mod backlog;
 mod bootstrap;
 mod challenges;
 mod changes;
+mod closed_ports;
 mod dead_voters;
 mod debug_output;
 mod detector;

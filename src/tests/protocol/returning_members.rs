@@ -45,9 +45,9 @@ fn relapses_increase_the_time_until_a_member_is_up() {
         wait_for_liveness(world, 3, true)
     };
     let steady: Vec<u64> = (0..8).map(|_| restart(&mut world) / TIMEOUT).collect();
-    assert_eq!(steady, [1, 2, 4, 8, 16, 32, 32, 32]);
+    assert_eq!(steady, [0, 2, 4, 8, 16, 32, 32, 32]);
     world.run_for(7_000 * MS);
-    assert_eq!(restart(&mut world) / TIMEOUT, 1);
+    assert_eq!(restart(&mut world) / TIMEOUT, 0);
     assert_eq!(world.leaders(), [leader]);
 }
 
@@ -132,10 +132,10 @@ fn a_returning_node_reports_the_changes_that_it_missed() {
 #[test]
 fn a_member_that_answered_briefly_and_died_is_not_marked_up() {
     let (mut world, leader) = all_up(Plan::voters(3).learners(1));
-    world.crash(3);
-    wait_for_liveness(&mut world, 3, false);
+    world.isolate(&[3]);
+    wait_for_liveness_except(&mut world, 3, 3, false);
     let before = liveness_changes_of(&world, leader, 3).len();
-    world.start(3);
+    world.network.restore_all_links();
     world.run_for(TIMEOUT / 2);
     world.crash(3);
     assert_eq!(is_up(&world, leader, 3), Some(false));
@@ -162,5 +162,5 @@ fn rare_rolling_restarts_are_not_relapses() {
         timeouts_until_up.push(wait_for_liveness(&mut world, 3, true) / TIMEOUT);
         world.run_for(10_000 * MS);
     }
-    assert_eq!(timeouts_until_up, [1; 3]);
+    assert_eq!(timeouts_until_up, [0; 3]);
 }

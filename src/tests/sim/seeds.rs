@@ -68,6 +68,7 @@ fn repeat(mut simulation: Simulation) -> Report {
     (simulation.faults.slow_links, simulation.faults.short_timeout_permille) = (0, 0);
     (simulation.faults.unreadable_snapshots, simulation.faults.snapshot_errors) = (0, 0);
     (simulation.faults.joins, simulation.faults.priorities) = (0, 0);
+    (simulation.faults.closed_port_permille, simulation.faults.false_closed_port_permille) = (0, 0);
     simulation.scenario.has_local_queries = false;
     simulation.scenario.remote_clients = Some(0);
     simulation.scenario.delays_snapshot_parts = false;

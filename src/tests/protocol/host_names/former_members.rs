@@ -119,7 +119,7 @@ fn a_member_that_was_removed_before_it_received_the_log_is_not_searched() {
     world.run_for(2_000 * MS);
     world.restart_with_empty_log(2);
     let is_verified = |world: &World| {
-        world.protocol(0).cx().peers.by_name("c").is_some_and(|peer| peer.is_uninitialized)
+        world.protocol(0).cx().peers.by_name("c").is_some_and(|peer| peer.profile.is_uninitialized)
     };
     world.run_until(1_000 * MS, "an answer of c", is_verified);
     let instance = world.protocol(2).raft().me();

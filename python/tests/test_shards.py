@@ -1,0 +1,93 @@
+"""Work that is divided among processes, and the faults with which a user tests it."""
+
+import asyncio
+import threading
+
+import pytest
+from support import eventually
+
+from kontiki_raft import Config, RaftNode, Remote, Request, RequestError, Shared, SharedClient
+
+
+@pytest.fixture
+def node():
+    with RaftNode(Config.local(["a"]).replace(failure_timeout_ms=5000), "a", Shared) as node:
+        yield node
+
+
+def start(shards):
+    numbers = set()
+
+    def work(shard):
+        numbers.add(shard.number)
+        shard.wanted_back().wait()
+        numbers.remove(shard.number)
+
+    thread = threading.Thread(target=shards.run, args=[work], daemon=True)
+    thread.start()
+    return numbers, thread
+
+
+def test_a_member_and_a_remote_client_divide_the_shards():
+    config = Config.local(["a"])
+    with RaftNode(config, "a", Shared) as node, Remote(config) as remote:
+        first = SharedClient(node, timeout=0.5).shards("work", 6)
+        second = SharedClient(remote).shards("work", 6)
+        (ones, one), (others, other) = start(first), start(second)
+        eventually(lambda: len(ones) == len(others) == 3 and len(ones | others) == 6)
+        with pytest.raises(RequestError, match=r"into 7 shards, but .* into 6"):
+            SharedClient(node).shards("work", 7).run(print)
+        first.leave()
+        one.join()
+        assert not ones
+        eventually(lambda: len(others) == 6)
+        second.leave()
+        other.join()
+
+
+def test_an_exception_ends_all_work_and_is_raised(node):
+    started, finished = threading.Barrier(3), []
+
+    def work(shard):
+        started.wait()
+        if shard.number == 0:
+            raise KeyError("broken")
+        shard.wanted_back().wait()
+        SharedClient(node).transaction().if_held(shard).commit().wait()
+        finished.append(shard.number)
+
+    with pytest.raises(KeyError, match="broken"):
+        SharedClient(node).shards("work", 3).run(work)
+    assert sorted(finished) == [1, 2]
+    eventually(lambda: SharedClient(node).list().wait() == [])
+
+
+def test_a_cancellation_ends_the_tasks_and_frees_the_shards(node):
+    async def main():
+        numbers = asyncio.Queue()
+
+        async def work(shard):
+            await numbers.put(shard.number)
+            await asyncio.sleep(1000)
+
+        task = asyncio.create_task(SharedClient(node).shards("work", 2).run_async(work))
+        assert {await numbers.get(), await numbers.get()} == {0, 1}
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(main())
+    eventually(lambda: SharedClient(node).list().wait() == [])
+
+
+def test_a_node_waits_until_it_is_up_is_down_or_has_crashed():
+    config = Config.local(["a", "b", "c"])
+    with RaftNode(config, "a") as a, RaftNode(config, "b"), RaftNode(config, "c"):
+        token = a.client_request(Request.until_up()).wait(30).value
+        config.faults().isolate("a")
+        a.client_request(Request.until_down(token)).wait(30)
+        config.faults().heal()
+        ended = a.client_request(Request.until_ended())
+        config.faults().crash("a")
+        with pytest.raises(RequestError, match="crash"):
+            ended.wait(30)

@@ -1,0 +1,178 @@
+//! The public types `Shards` and `Shard`.
+//!
+//! A shard is the lock `shards:NAME/NUMBER`, which alone excludes a second owner. The map `shards:NAME`
+//! only decides who asks for which lock (`division`). A `participant` makes the calls of one process.
+
+mod division;
+mod participant;
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Either, select};
+
+use self::participant::{Grant, Handle, Recall};
+use super::attention::wait_for;
+use super::claimer::Claimer;
+use super::connection::Connection;
+use super::error::{Error, Loss};
+use super::format::{Query, Text};
+use super::lock::LockGuard;
+use super::operation::Operation;
+
+/// Maximum number of [`Shards`] with one name.
+pub const MAX_SHARDS: u32 = 1024;
+
+/// Numbered parts of some work, which are divided evenly among the processes that call
+/// [`acquire`](Shards::acquire). See the [guide](crate::guide::shared#shards).
+///
+/// This value and its clones count as one process. They take part from the first `acquire` until
+/// [`leave`](Shards::leave), or until they and their shards are dropped.
+///
+/// ```
+/// # use kontiki::shared::{Shared, SharedClient};
+/// # let config = kontiki::Config::local(["a"])?.state_machine(|_| Shared::default());
+/// # let node = kontiki::RaftNode::new(config, "a")?;
+/// # node.start()?;
+/// # let shared = SharedClient::new(&node);
+/// # fn process_some_records(_: u32, _: u64) { std::thread::yield_now() }
+/// let shards = shared.shards("orders", 8);
+/// loop {
+///     let shard = shards.acquire().wait()?;
+///     std::thread::spawn(move || {
+///         while !shard.is_wanted_back() {
+///             process_some_records(shard.number(), shard.token());
+///         }
+///     });
+/// #   shards.leave();
+/// #   break;
+/// }
+/// # Ok::<(), kontiki::BoxError>(())
+/// ```
+#[derive(Clone)]
+pub struct Shards {
+    name: Text,
+    connection: Connection,
+    participant: Arc<Handle>,
+}
+
+impl Shards {
+    pub(super) fn new(claimer: Claimer, name: Text, count: u32) -> Shards {
+        let connection = claimer.connection.clone();
+        Shards { participant: Handle::new(claimer, &name, count), name, connection }
+    }
+
+    /// Waits until this process gets a further shard, also during an outage. A process that has not
+    /// called it for two seconds leaves further shards to the others, until it calls again.
+    ///
+    /// Fails with [`Error::Value`] if an earlier process that still takes part has another count. After
+    /// any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
+    pub fn acquire(&self) -> Operation<Shard> {
+        let Shards { connection, participant, .. } = self.clone();
+        wait_for("acquire", &self.name, async move {
+            let (grant, timeout) = (pin!(participant.next_grant()), pin!(timeout(connection)));
+            let Grant { number, guard, recall } = match select(grant, timeout).await {
+                Either::Left((grant, _)) => grant?,
+                Either::Right((error, _)) => return Err(error),
+            };
+            Ok(Shard { number, guard, recall, _participant: Arc::clone(&participant) })
+        })
+    }
+
+    /// Stops taking part, without blocking. All shards of this process are wanted back, and each
+    /// `acquire` fails with [`Loss::Ended`] from now on.
+    pub fn leave(&self) {
+        self.participant.leave();
+    }
+}
+
+/// Returns the error with which a wait ends after the time of `within`.
+async fn timeout(connection: Connection) -> Error {
+    if connection.timeout.is_none() {
+        return std::future::pending().await;
+    }
+    let wait = match connection.start_wait() {
+        Ok(wait) => wait,
+        Err(error) => return error,
+    };
+    loop {
+        if let Err(error) = wait.round::<()>(&Query::Pause).await {
+            return error;
+        }
+    }
+}
+
+/// The ownership of one of the [`Shards`], with all guarantees of a [`LockGuard`]. Dropping it hands the
+/// shard on, without blocking.
+#[must_use = "the shard is handed on when it is dropped"]
+pub struct Shard {
+    number: u32,
+    pub(super) guard: LockGuard,
+    recall: Recall,
+    _participant: Arc<Handle>,
+}
+
+impl Shard {
+    /// Returns the number of the shard, which is below the count.
+    pub fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// Returns the fencing token. It is greater than that of every earlier owner of this shard.
+    pub fn token(&self) -> u64 {
+        self.guard.token()
+    }
+
+    /// Returns whether the work must end, because the shard is lost or belongs to the share of another
+    /// process. In the second case, it stays held until it is dropped, so you can finish a step. Never
+    /// blocks. Once it is `true`, it stays `true`.
+    pub fn is_wanted_back(&self) -> bool {
+        !self.is_held() || self.recall.clone().now_or_never().is_some()
+    }
+
+    /// Waits until [`is_wanted_back`](Shard::is_wanted_back) is `true`, without a time limit.
+    pub fn wanted_back(&self) -> Operation<()> {
+        let ends = select(self.guard.lost(), self.recall.clone());
+        Operation::lazy(ends.map(|_| Ok(())))
+    }
+
+    /// See [`LockGuard::is_held`].
+    pub fn is_held(&self) -> bool {
+        self.guard.is_held()
+    }
+
+    /// See [`LockGuard::loss`].
+    pub fn loss(&self) -> Option<Loss> {
+        self.guard.loss()
+    }
+
+    /// See [`LockGuard::time_left`].
+    pub fn time_left(&self) -> Duration {
+        self.guard.time_left()
+    }
+
+    /// See [`LockGuard::lost`].
+    pub fn lost(&self) -> Operation<()> {
+        self.guard.lost()
+    }
+
+    /// See [`LockGuard::release`].
+    pub fn release(self) -> Operation<()> {
+        self.guard.release()
+    }
+}
+
+impl fmt::Debug for Shards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Shards").field(&self.name).finish()
+    }
+}
+
+impl fmt::Debug for Shard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Shard").field("number", &self.number).field("token", &self.token()).finish()
+    }
+}

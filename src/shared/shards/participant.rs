@@ -1,0 +1,421 @@
+//! Acquires the share of one process, and recalls the shards that exceed it.
+//!
+//! A thread does this, because a share also changes while the program is in no call. The thread owns
+//! no client, so the last handle of the program still ends its node.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::future::{AbortHandle, Abortable, BoxFuture, Either, Shared, abortable, select};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use log::Level;
+use parking_lot::Mutex;
+
+use crate::api::client::ledger::Ledger;
+use crate::shared::changes::Changes;
+use crate::shared::claimer::Claimer;
+use crate::shared::error::{Error, Loss};
+use crate::shared::lock::{Lock, LockGuard};
+use crate::shared::map::{HeldKey, Map};
+use crate::threads::program_log::{self, Fields};
+use crate::{RequestError, monotonic_time};
+
+use super::MAX_SHARDS;
+use super::division::{Division, Record, Share, seat_key, shard_key};
+
+/// Time without a call of `acquire` after which a process counts as busy with the shards that it has.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// Time until the next attempt after an outage, or after another process has taken a shard first.
+const RETRY_TIME: Duration = Duration::from_millis(200);
+
+/// Ends when a shard is wanted back.
+pub type Recall = Shared<oneshot::Receiver<()>>;
+
+pub struct Grant {
+    pub number: u32,
+    pub guard: LockGuard,
+    pub recall: Recall,
+}
+
+type Waiter = oneshot::Sender<Result<Grant, Error>>;
+/// The error is that of each further `acquire`.
+type State = Mutex<Result<Participant, Error>>;
+
+/// The process takes part until this is dropped.
+pub struct Handle {
+    ledger: Arc<Ledger>,
+    state: Arc<State>,
+}
+
+impl Handle {
+    pub fn new(claimer: Claimer, name: &str, count: u32) -> Arc<Handle> {
+        let ledger = Arc::clone(claimer.connection.client_side().ledger());
+        Arc::new(Handle { ledger, state: Arc::new(Participant::new(claimer, name, count).into()) })
+    }
+
+    pub async fn next_grant(&self) -> Result<Grant, Error> {
+        // A forked child may have inherited the lock in any state.
+        if self.ledger.is_forked() {
+            return Err(RequestError::Forked.into());
+        }
+        let (waiter, grant) = oneshot::channel();
+        match &mut *self.state.lock() {
+            Ok(participant) => participant.add_waiter(waiter, &self.state)?,
+            Err(error) => return Err(error.clone()),
+        }
+        grant.await.unwrap_or(Err(Error::Lost(Loss::Ended)))
+    }
+
+    pub fn leave(&self) {
+        if !self.ledger.is_forked() {
+            let left = std::mem::replace(&mut *self.state.lock(), Err(Error::Lost(Loss::Ended)));
+            left.into_iter().filter_map(|it| it.thread).for_each(|thread| thread.unpark());
+        }
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+/// The end of a call.
+enum Event {
+    Changed(Result<Changes<Record>, Error>),
+    Seated(Result<HeldKey, Error>),
+    SeatLost,
+    /// `None` if another process has the key of the shard.
+    Claimed(u32, Result<Option<(HeldKey, LockGuard)>, Error>),
+    KeyLost(u32),
+    LockEnded(u32),
+}
+
+/// The pending calls.
+#[derive(Default)]
+struct Calls(FuturesUnordered<Abortable<BoxFuture<'static, Event>>>);
+
+/// Cancels its call on drop.
+struct Call(AbortHandle);
+
+impl Calls {
+    fn start(&self, future: impl Future<Output = Event> + Send + 'static) -> Call {
+        let (future, handle) = abortable(future.boxed());
+        self.0.push(future);
+        Call(handle)
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// A shard whose lock this process has.
+struct Owned {
+    /// Until the program asks for it.
+    grant: Option<Grant>,
+    /// Its drop recalls the shard.
+    keep: Option<oneshot::Sender<()>>,
+    _key: HeldKey,
+    _losses: [Call; 2],
+}
+
+struct Seat {
+    /// The value that was sent last.
+    limit: Option<u32>,
+    /// The first token and the latest guard, after the first reply.
+    held: Option<(u64, HeldKey)>,
+    /// Holds the key, or waits for its loss.
+    call: Call,
+}
+
+struct Participant {
+    name: String,
+    count: u32,
+    /// For the locks. Only they have the watchdog of the client, because a process without a shard has
+    /// no reason to call `keep_alive`.
+    claimer: Claimer,
+    map: Map<Record>,
+    seat_key: String,
+    thread: Option<Thread>,
+    calls: Calls,
+    waiters: VecDeque<Waiter>,
+    /// When the program last waited for a shard. `None` if this was longer ago than `PATIENCE`.
+    asked_at: Option<Duration>,
+    seat: Option<Seat>,
+    watch: Option<Call>,
+    division: Division,
+    claiming: BTreeMap<u32, Call>,
+    owned: BTreeMap<u32, Owned>,
+    /// The shards that the copy of the map shows as free, although they are not.
+    refused: BTreeSet<u32>,
+    /// When `refused` and `is_paused` end.
+    retry_at: Option<Duration>,
+    is_paused: bool,
+    has_logged_outage: bool,
+}
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn run(state: &Weak<State>) {
+    let waker = Waker::from(Arc::new(Unpark(thread::current())));
+    let mut context = Context::from_waker(&waker);
+    while let Some(Ok(deadline)) =
+        state.upgrade().map(|it| it.lock().as_mut().map(|it| it.step(&mut context)).map_err(drop))
+    {
+        match deadline {
+            Some(at) => thread::park_timeout(at.saturating_sub(monotonic_time())),
+            None => thread::park(),
+        }
+    }
+}
+
+impl Participant {
+    fn new(mut claimer: Claimer, name: &str, count: u32) -> Result<Participant, Error> {
+        if !(1..=MAX_SHARDS).contains(&count) {
+            let reason = format!("the count of shards must be from 1 to {MAX_SHARDS}, not {count}");
+            return Err(Error::Limit(reason));
+        }
+        let process = getrandom::u64()
+            .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
+        claimer.connection = claimer.connection.within(None);
+        let (name, mut for_keys) = (format!("shards:{name}"), claimer.clone());
+        for_keys.watchdog = None;
+        Ok(Participant {
+            map: Map::new(for_keys, name.as_str().into()),
+            name,
+            count,
+            claimer,
+            seat_key: seat_key(process),
+            thread: None,
+            calls: Calls::default(),
+            waiters: VecDeque::new(),
+            asked_at: None,
+            seat: None,
+            watch: None,
+            division: Division::default(),
+            claiming: BTreeMap::new(),
+            owned: BTreeMap::new(),
+            refused: BTreeSet::new(),
+            retry_at: None,
+            is_paused: false,
+            has_logged_outage: false,
+        })
+    }
+
+    fn add_waiter(&mut self, waiter: Waiter, state: &Arc<State>) -> Result<(), Error> {
+        if self.thread.is_none() {
+            let (builder, state) = (thread::Builder::new(), Arc::downgrade(state));
+            let spawned = builder.name("kontiki-shards".to_string()).spawn(move || run(&state));
+            let failed = |error| Error::Limit(format!("cannot start a thread: {error}"));
+            self.thread = Some(spawned.map_err(failed)?.thread().clone());
+        }
+        self.waiters.push_back(waiter);
+        self.thread.iter().for_each(Thread::unpark);
+        Ok(())
+    }
+
+    /// Does all that is possible now. Returns when to call it again, unless the waker is woken.
+    fn step(&mut self, context: &mut Context<'_>) -> Option<Duration> {
+        let now = monotonic_time();
+        if !self.waiters.is_empty() {
+            self.asked_at = Some(now);
+        }
+        self.asked_at.take_if(|at| *at + PATIENCE <= now);
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.is_paused = false;
+            self.refused.clear();
+        }
+        loop {
+            self.waiters.retain_mut(|waiter| waiter.poll_canceled(context).is_pending());
+            if let Err(error) = self.decide() {
+                self.on_error(error);
+            }
+            let mut has_events = false;
+            while let Poll::Ready(Some(event)) = self.calls.0.poll_next_unpin(context) {
+                has_events = true;
+                if let Ok(Err(error)) = event.map(|event| self.on_event(event)) {
+                    self.on_error(error);
+                }
+            }
+            if !has_events {
+                let is_busy_at = self.asked_at.filter(|_| self.waiters.is_empty());
+                return is_busy_at.map(|at| at + PATIENCE).into_iter().chain(self.retry_at).min();
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: Event) -> Result<(), Error> {
+        match event {
+            Event::Changed(changes) => {
+                self.watch = None;
+                self.division.update(changes?);
+                self.refused.clear();
+                self.has_logged_outage = false;
+            }
+            Event::Seated(key) => {
+                let (Some(mut seat), key) = (self.seat.take(), key?) else { return Ok(()) };
+                seat.call = self.calls.start(key.lost().map(|_| Event::SeatLost));
+                seat.held = Some((seat.held.map_or(key.token(), |(since, _)| since), key));
+                self.seat = Some(seat);
+            }
+            Event::SeatLost => self.seat = None,
+            Event::Claimed(number, claims) => {
+                self.claiming.remove(&number);
+                match claims? {
+                    Some((key, guard)) => self.own(number, key, guard),
+                    None => {
+                        self.refused.insert(number);
+                        self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
+                    }
+                }
+            }
+            // Another process can take the key now, and then waits for the lock.
+            Event::KeyLost(number) => self.recall(number),
+            Event::LockEnded(number) => _ = self.owned.remove(&number),
+        }
+        Ok(())
+    }
+
+    fn own(&mut self, number: u32, key: HeldKey, guard: LockGuard) {
+        let _losses = [
+            self.calls.start(key.lost().map(move |_| Event::KeyLost(number))),
+            self.calls.start(guard.lost().map(move |_| Event::LockEnded(number))),
+        ];
+        let (keep, recall) = oneshot::channel();
+        let grant = Some(Grant { number, guard, recall: recall.shared() });
+        self.owned.insert(number, Owned { grant, keep: Some(keep), _key: key, _losses });
+    }
+
+    fn recall(&mut self, number: u32) {
+        self.owned.entry(number).and_modify(|it| (it.grant, it.keep) = (None, None));
+    }
+
+    fn on_error(&mut self, error: Error) {
+        if error.is_outage() || matches!(error, Error::Lost(_)) {
+            self.is_paused = true;
+            self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
+            if !std::mem::replace(&mut self.has_logged_outage, true) {
+                let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
+                program_log::write(Level::Warn, "shared", text, Fields::default());
+            }
+            return;
+        }
+        Vec::from_iter(self.owned.keys().copied()).into_iter().for_each(|it| self.recall(it));
+        (self.asked_at, self.seat, self.watch) = (None, None, None);
+        self.claiming.clear();
+        self.waiters.drain(..).for_each(|waiter| _ = waiter.send(Err(error.clone())));
+    }
+
+    /// Returns the shards that the program has or will get, with the latter at the end.
+    fn kept(&self) -> Vec<u32> {
+        let mut kept = Vec::from_iter(self.owned.iter().filter(|(_, it)| it.keep.is_some()));
+        kept.sort_by_key(|(_, it)| it.grant.is_some());
+        Vec::from_iter(kept.into_iter().map(|it| it.0).chain(self.claiming.keys()).copied())
+    }
+
+    fn decide(&mut self) -> Result<(), Error> {
+        if self.asked_at.is_none() {
+            self.claiming.clear();
+            self.owned.retain(|_, it| it.grant.is_none());
+        }
+        let limit = self.asked_at.is_none().then(|| self.kept().len() as u32);
+        if limit == Some(0) {
+            (self.seat, self.watch) = (None, None);
+            return Ok(());
+        }
+        if !self.is_paused {
+            self.keep_seat(limit);
+        }
+        if let Some(&(since, _)) = self.seat.as_ref().and_then(|seat| seat.held.as_ref()) {
+            if let Some(other) = self.division.earlier_count(self.count, since) {
+                return Err(Error::Value(format!(
+                    "this process divides {:?} into {} shards, but a running process divides it into \
+                     {other}; to change the count, stop all processes first",
+                    self.name, self.count
+                )));
+            }
+            self.division.share(self.count, since).into_iter().for_each(|it| self.follow(it));
+        }
+        self.hand_out();
+        Ok(())
+    }
+
+    /// Holds the seat with this limit, and watches the map.
+    fn keep_seat(&mut self, limit: Option<u32>) {
+        if self.seat.as_ref().is_none_or(|seat| seat.limit != limit) {
+            let held = self.seat.take().and_then(|seat| seat.held);
+            let record = Record { count: self.count, limit, since: held.as_ref().map(|it| it.0) };
+            let (map, key) = (self.map.clone(), self.seat_key.clone());
+            let call =
+                self.calls.start(async move { Event::Seated(map.hold(&key, &record).await) });
+            self.seat = Some(Seat { limit, held, call });
+        }
+        if self.watch.is_none() {
+            let changes = self.map.changes_since(self.division.version);
+            self.watch = Some(self.calls.start(changes.map(Event::Changed)));
+        }
+    }
+
+    fn follow(&mut self, share: Share) {
+        let kept = self.kept();
+        for number in kept.iter().skip(share.size) {
+            self.claiming.remove(number);
+            self.recall(*number);
+        }
+        if self.is_paused || self.waiters.is_empty() {
+            return;
+        }
+        let is_new = |it: &u32| {
+            !(self.owned.contains_key(it)
+                || self.claiming.contains_key(it)
+                || self.refused.contains(it))
+        };
+        let missing = share.size.saturating_sub(kept.len());
+        // The calls run at the same time, so that their lock delays overlap.
+        for number in Vec::from_iter(share.free.into_iter().filter(is_new).take(missing)) {
+            let lock = Lock::new(self.claimer.clone(), format!("{}/{number}", self.name).into());
+            let claims = claim(self.map.clone(), lock, number, self.count);
+            let call = self.calls.start(claims.map(move |claims| Event::Claimed(number, claims)));
+            self.claiming.insert(number, call);
+        }
+    }
+
+    fn hand_out(&mut self) {
+        let mut grants = self.owned.values_mut().filter_map(|it| it.grant.take());
+        while !self.waiters.is_empty()
+            && let Some(grant) = grants.next()
+        {
+            let _ = self.waiters.pop_front().map(|waiter| waiter.send(Ok(grant)));
+        }
+    }
+}
+
+/// Takes the key of a shard if it is free, and waits for its lock as long as it has the key.
+async fn claim(
+    map: Map<Record>,
+    lock: Lock,
+    number: u32,
+    count: u32,
+) -> Result<Option<(HeldKey, LockGuard)>, Error> {
+    let record = Record { count, limit: None, since: None };
+    let Some(key) = map.try_hold(&shard_key(number), &record).await? else { return Ok(None) };
+    match select(pin!(lock.acquire()), key.lost()).await {
+        Either::Left((guard, _)) => Ok(Some((key, guard?))),
+        Either::Right(_) => Ok(None),
+    }
+}
