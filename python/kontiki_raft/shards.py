@@ -4,11 +4,9 @@ import asyncio
 import contextlib
 import json
 import threading
-import time
 from collections.abc import Awaitable, Callable, Iterator
 
 from . import _native, _runtime
-from .endless import _PAUSE_SECONDS
 from .errors import Lost, RequestError
 from .locks import Guard
 from .pending import Pending, _PendingClaim
@@ -57,7 +55,6 @@ class Shards:
         def serve(shard: Shard) -> None:
             with self._round(shard):
                 work(shard)
-            time.sleep(self._pause_after(shard))
             shard._claim.abandon()
 
         threads: list[threading.Thread] = []
@@ -68,8 +65,10 @@ class Shards:
                     thread.daemon = True
                     thread.start()
                     threads = [thread, *filter(threading.Thread.is_alive, threads)]
-        except Lost:
-            pass
+        except Lost as error:
+            if error.cause != "ended":
+                threads.clear()  # they hang, and have lost their shards
+                raise
         finally:
             self.leave()
             for thread in threads:
@@ -77,12 +76,11 @@ class Shards:
         self._raise_failure()
 
     async def run_async(self, work: Callable[[Shard], Awaitable[object]]) -> None:
-        """Like `run`, with a task for each shard. Its cancellation also cancels these tasks."""
+        """Like `run`, with tasks. A cancellation waits for them, and a second one cancels them."""
 
         async def serve(shard: Shard) -> None:
             with self._round(shard):
                 await work(shard)
-            await asyncio.sleep(self._pause_after(shard))
 
         def start(shard: Shard) -> None:
             task = asyncio.create_task(serve(shard))
@@ -95,12 +93,11 @@ class Shards:
             while True:
                 with _continuing():
                     start(await self.acquire())
-        except Lost:
-            pass
-        except asyncio.CancelledError:
-            for task in tasks:
-                task.cancel()
-            raise
+        except Lost as error:
+            if error.cause != "ended":
+                for task in tasks:  # they hang, and have lost their shards
+                    task.cancel()
+                raise
         finally:
             self.leave()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -128,10 +125,6 @@ class Shards:
             else:
                 self._failures.append(error)
                 self.leave()
-
-    def _pause_after(self, shard: Shard) -> float:
-        """A shard that nobody else wants returns at once, so its work would be a busy loop."""
-        return 0 if shard.is_wanted_back() else _PAUSE_SECONDS
 
     def _raise_failure(self) -> None:
         if self._failures:

@@ -62,21 +62,29 @@ def test_an_exception_ends_all_work_and_is_raised(node):
     eventually(lambda: SharedClient(node).list().wait() == [])
 
 
-def test_a_cancellation_ends_the_tasks_and_frees_the_shards(node):
+def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):
     async def main():
         numbers = asyncio.Queue()
 
         async def work(shard):
             await numbers.put(shard.number)
-            await asyncio.sleep(1000)
+            await shard.wanted_back()
+            await numbers.put(shard.is_held())
 
         task = asyncio.create_task(SharedClient(node).shards("work", 2).run_async(work))
         assert {await numbers.get(), await numbers.get()} == {0, 1}
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
+        assert [numbers.get_nowait(), numbers.get_nowait()] == [True, True]
 
     asyncio.run(main())
+    eventually(lambda: SharedClient(node).list().wait() == [])
+
+
+def test_work_that_hangs_ends_the_run_of_a_client_with_a_watchdog(node):
+    with pytest.raises(RequestError, match="keep_alive"):
+        SharedClient(node, watchdog=0.3).shards("work", 2).run(lambda _: threading.Event().wait())
     eventually(lambda: SharedClient(node).list().wait() == [])
 
 

@@ -34,6 +34,8 @@ pub struct Standing {
     answered: VecDeque<(u64, Time)>,
     /// The last confirmed token, and a time at which it was valid.
     confirmed: Option<(Index, Time)>,
+    /// The failure timeout of the leader that has confirmed this node last, in microseconds.
+    timeout_us: Option<u64>,
 }
 
 impl Standing {
@@ -43,6 +45,23 @@ impl Standing {
         followed_until(cx, now).max(received.map(|(_, at)| at))
     }
 
+    /// Returns the time from which the leader may have marked this node down. At `fresh_at`, it had applied
+    /// all committed entries.
+    pub fn token_expires_at(
+        &self,
+        cx: &Context,
+        token: Index,
+        fresh_at: Option<Time>,
+        now: Time,
+    ) -> Time {
+        // Without confirmations, a member that hears the leader soon receives its own verdict.
+        let heard_at = cx.raft.quorum_at(now).filter(|_| !has_confirmations(cx));
+        let up_at = self.confirmed_at(cx, token, now).max(fresh_at).max(heard_at);
+        let of_leader_us = self.timeout_us.filter(|_| !cx.raft.leads());
+        let timeout_us = of_leader_us.or(cx.config.failure_timeout_us).unwrap_or(u64::MAX);
+        up_at.map_or(Time(0), |at| at.plus(timeout_us))
+    }
+
     /// Keeps the confirmation of a leader for the time after it has stepped down.
     pub fn on_heartbeats_sent(&mut self, cx: &Context, token: Option<Index>, now: Time) {
         self.confirmed = token.zip(followed_until(cx, now)).or(self.confirmed);
@@ -50,7 +69,8 @@ impl Standing {
 
     fn enter_term(&mut self, term: Term) {
         if term != self.term {
-            *self = Standing { term, confirmed: self.confirmed, ..Standing::default() };
+            let Standing { confirmed, timeout_us, .. } = *self;
+            *self = Standing { term, confirmed, timeout_us, ..Standing::default() };
         }
     }
 
@@ -84,6 +104,7 @@ impl Standing {
             token: agreed.index,
             seq,
             lag_us: arrived_at.since(quorum_at),
+            timeout_us: cx.config.failure_timeout_us.unwrap_or(0),
         })
     }
 
@@ -93,9 +114,10 @@ impl Standing {
             return;
         }
         self.enter_term(heartbeat.term);
-        if let Some(Confirmation { token, seq, lag_us }) = heartbeat.confirmation
+        if let Some(Confirmation { token, seq, lag_us, timeout_us }) = heartbeat.confirmation
             && let Some((_, at)) = self.answered.iter().rfind(|(answered, _)| *answered <= seq)
         {
+            self.timeout_us = Some(timeout_us).filter(|it| *it > 0);
             self.confirmed = self.confirmed.max(Some((token, Time(at.0.saturating_sub(lag_us)))));
         }
         // Reads can cause thousands of heartbeats per second. They count from the last one in the list.
@@ -112,6 +134,9 @@ impl Standing {
 /// Returns until when a majority has followed this node, if it leads and can confirm members.
 fn followed_until(cx: &Context, now: Time) -> Option<Time> {
     let is_settled = cx.raft.commit_index() >= cx.raft.leader_state()?.term_start();
-    let has_field = cx.committed_versions().is_some_and(|it| it.has_confirmations());
-    cx.raft.quorum_at(now).filter(|_| is_settled && has_field)
+    cx.raft.quorum_at(now).filter(|_| is_settled && has_confirmations(cx))
+}
+
+fn has_confirmations(cx: &Context) -> bool {
+    cx.committed_versions().is_some_and(|it| it.has_confirmations())
 }

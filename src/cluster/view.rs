@@ -209,6 +209,12 @@ impl Cluster {
         self.standing.confirmed_at(&self.cx, token, now)
     }
 
+    /// See `Standing::token_expires_at`.
+    pub fn token_expires_at(&self, fresh_at: Option<Time>, now: Time) -> Time {
+        let expiry = |token| self.standing.token_expires_at(&self.cx, token, fresh_at, now);
+        self.fencing_token().map_or(Time(0), expiry)
+    }
+
     /// Returns a function that returns the period in which this node suspects a member.
     pub fn suspicions(&self, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
         self.detector.suspicions(&self.cx, now)

@@ -124,6 +124,10 @@ impl<'a> EngineStatus<'a> {
         self.cluster.confirmed_at(now)
     }
 
+    pub(crate) fn token_expires_at(self, fresh_at: Option<Time>, now: Time) -> Time {
+        self.cluster.token_expires_at(fresh_at, now)
+    }
+
     /// Returns whether this node leads without another voter, so that no node can mark it down.
     pub(crate) fn leads_alone(self) -> bool {
         let raft = self.cluster.raft();

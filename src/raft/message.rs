@@ -169,6 +169,8 @@ pub struct Confirmation {
     pub seq: u64,
     /// Time from the leader's last contact with a majority to this answer, in microseconds.
     pub lag_us: u64,
+    /// The silence after which the leader marks a member down, in microseconds, or 0.
+    pub timeout_us: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -23,7 +23,6 @@ pub(super) struct StatusPublisher<'a> {
     state_warnings: StateWarnings<'a>,
     started_at: Moment,
     request_timeout_us: u64,
-    failure_timeout_us: u64,
     token: Token,
     /// The time of the last complete update.
     last_update: Option<Time>,
@@ -46,7 +45,6 @@ impl<'a> StatusPublisher<'a> {
             state_warnings: StateWarnings::new(&mailbox.name, config),
             started_at,
             request_timeout_us: config.settings().request_timeout_us,
-            failure_timeout_us: config.settings().failure_timeout_us,
             token: None,
             last_update: None,
             members_version: None,
@@ -125,10 +123,8 @@ impl<'a> StatusPublisher<'a> {
         self.members_version = members_version;
         status.fencing_token =
             view.fencing_token().filter(|_| !engine.has_resigned()).map(|index| index.0);
-        // A state that was fresh at some time has all liveness changes up to then.
-        let up_at = view.confirmed_at(now).max(freshness.fresh_at);
-        let expires_at = up_at.map_or(Time(0), |at| at.plus(self.failure_timeout_us));
-        let expires_at = (!view.leads_alone()).then_some(expires_at);
+        let expires_at =
+            (!view.leads_alone()).then(|| view.token_expires_at(freshness.fresh_at, now));
         moments.token_expires_at = expires_at.map(moment);
         self.token = status.fencing_token.map(|it| (it, expires_at.unwrap_or(Time(u64::MAX))));
         status.details.probation_ms = view.probation_us().map(|us| us / 1000);

@@ -299,7 +299,8 @@ impl DatagramSocket {
     /// writable, although it accepts further datagrams. Returns `false` if this is unknown.
     fn is_half_full(&self) -> bool {
         let mut sockets = [PollFd::new(&self.socket, PollFlags::OUT)];
-        event::poll(&mut sockets, Some(&Timespec::default())) == Ok(0)
+        event::poll(&mut sockets, Some(&Timespec::default())).is_ok()
+            && !sockets[0].revents().contains(PollFlags::OUT)
     }
 
     /// Sends a group of datagrams in one system call. All of them have this length, except for the

@@ -39,10 +39,15 @@ fn a_crash_is_noticed_without_a_timeout_and_a_lost_link_is_not() {
 #[test]
 fn a_member_that_receives_nothing_has_no_token_when_it_is_marked_down() {
     let keys = json!({"failure_timeout_ms": 1_000});
-    let cluster = ClusterBuilder::voters(1).learners(1).keys(keys).start();
+    let mut cluster = ClusterBuilder::voters(1).learners(1).keys(keys).start();
+    // The timeout of the leader counts.
+    cluster.drop_node(1);
+    cluster.configs[1] = cluster.configs[1].clone().failure_timeout(ms(60_000)).unwrap();
+    cluster.restart(1);
     let (worker, faults) = (cluster.node(1), cluster.configs[0].faults());
     let token = token_of(worker);
     all_up(&cluster);
+    std::thread::sleep(ms(300)); // for a confirmation
     let down = worker.client_request(Request::until_down(token).within(TIMEOUT)).unwrap();
     faults.cut_one_way("node0", "node1").unwrap();
     until("the verdict", || sees_down(&cluster, 0, 1));

@@ -136,6 +136,8 @@ fn another_count_is_refused_until_the_earlier_processes_have_ended() {
     assert!(error.contains("into 4 shards") && error.contains("into 10;"), "{error}");
     assert!(first.held.lock().iter().all(|shard| !shard.is_wanted_back()));
     assert_eq!(first.tokens(), before);
+    first.shards.leave();
+    assert!(matches!(shards.acquire().wait(), Err(Error::Value(_))), "the work continues");
     drop(first);
     until("the new count", || shards.acquire().wait().is_ok_and(|shard| shard.number() < 4));
     for count in [0, 1025] {

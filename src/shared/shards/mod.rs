@@ -68,7 +68,8 @@ impl Shards {
     /// Waits until this process gets a further shard, also during an outage. A process that has not
     /// called it for two seconds leaves further shards to the others, until it calls again.
     ///
-    /// Fails with [`Error::Value`] if an earlier process that still takes part has another count. After
+    /// Fails with [`Error::Value`] if an earlier process that still takes part has another count, and with
+    /// [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard. After
     /// any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
     pub fn acquire(&self) -> Operation<Shard> {
         let Shards { connection, participant, .. } = self.clone();

@@ -31,7 +31,8 @@ use super::division::{Division, Record, Share, seat_key, shard_key};
 
 /// Time without a call of `acquire` after which a process counts as busy with the shards that it has.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Time until the next attempt after an outage, or after another process has taken a shard first.
+/// Time until the next attempt after an outage, after another process has taken a shard first, and after the
+/// program has dropped a shard by itself.
 const RETRY_TIME: Duration = Duration::from_millis(200);
 
 /// Ends when a shard is wanted back.
@@ -72,17 +73,23 @@ impl Handle {
         grant.await.unwrap_or(Err(Error::Lost(Loss::Ended)))
     }
 
+    /// The keys of the shards stay until their drops, so that no process starts with another count.
     pub fn leave(&self) {
-        if !self.ledger.is_forked() {
-            let left = std::mem::replace(&mut *self.state.lock(), Err(Error::Lost(Loss::Ended)));
-            left.into_iter().filter_map(|it| it.thread).for_each(|thread| thread.unpark());
+        if !self.ledger.is_forked()
+            && let Ok(participant) = &mut *self.state.lock()
+        {
+            participant.fail(Error::Lost(Loss::Ended));
+            participant.thread.iter().for_each(Thread::unpark);
         }
     }
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.leave();
+        if !self.ledger.is_forked() {
+            let left = std::mem::replace(&mut *self.state.lock(), Err(Error::Lost(Loss::Ended)));
+            left.into_iter().filter_map(|it| it.thread).for_each(|thread| thread.unpark());
+        }
     }
 }
 
@@ -94,7 +101,7 @@ enum Event {
     /// `None` if another process has the key of the shard.
     Claimed(u32, Result<Option<(HeldKey, LockGuard)>, Error>),
     KeyLost(u32),
-    LockEnded(u32),
+    LockEnded(u32, Option<Loss>),
 }
 
 /// The pending calls.
@@ -148,6 +155,8 @@ struct Participant {
     thread: Option<Thread>,
     calls: Calls,
     waiters: VecDeque<Waiter>,
+    /// The error for the next `acquire`. After `leave`, it is that of all further ones.
+    failure: Option<Error>,
     /// When the program last waited for a shard. `None` if this was longer ago than `PATIENCE`.
     asked_at: Option<Duration>,
     seat: Option<Seat>,
@@ -204,6 +213,7 @@ impl Participant {
             thread: None,
             calls: Calls::default(),
             waiters: VecDeque::new(),
+            failure: None,
             asked_at: None,
             seat: None,
             watch: None,
@@ -218,6 +228,10 @@ impl Participant {
     }
 
     fn add_waiter(&mut self, waiter: Waiter, state: &Arc<State>) -> Result<(), Error> {
+        if let Some(error) = self.failure.clone() {
+            self.failure.take_if(|it| *it != Error::Lost(Loss::Ended));
+            return Err(error);
+        }
         if self.thread.is_none() {
             let (builder, state) = (thread::Builder::new(), Arc::downgrade(state));
             let spawned = builder.name("kontiki-shards".to_string()).spawn(move || run(&state));
@@ -286,15 +300,27 @@ impl Participant {
             }
             // Another process can take the key now, and then waits for the lock.
             Event::KeyLost(number) => self.recall(number),
-            Event::LockEnded(number) => _ = self.owned.remove(&number),
+            Event::LockEnded(number, loss) => {
+                let was_kept = self.owned.remove(&number).is_some_and(|it| it.keep.is_some());
+                match loss {
+                    // The shard would return to the process that hangs.
+                    Some(Loss::Watchdog) => self.fail(Error::Lost(Loss::Watchdog)),
+                    // Work that fails at once would be a busy loop.
+                    _ if was_kept => self.pause(),
+                    _ => {}
+                }
+            }
         }
         Ok(())
     }
 
     fn own(&mut self, number: u32, key: HeldKey, guard: LockGuard) {
+        let claim = guard.0.claim.clone();
         let _losses = [
             self.calls.start(key.lost().map(move |_| Event::KeyLost(number))),
-            self.calls.start(guard.lost().map(move |_| Event::LockEnded(number))),
+            self.calls.start(
+                guard.lost().map(move |_| Event::LockEnded(number, claim.time_left().err())),
+            ),
         ];
         let (keep, recall) = oneshot::channel();
         let grant = Some(Grant { number, guard, recall: recall.shared() });
@@ -305,19 +331,31 @@ impl Participant {
         self.owned.entry(number).and_modify(|it| (it.grant, it.keep) = (None, None));
     }
 
+    fn pause(&mut self) {
+        self.is_paused = true;
+        self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
+    }
+
     fn on_error(&mut self, error: Error) {
-        if error.is_outage() || matches!(error, Error::Lost(_)) {
-            self.is_paused = true;
-            self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
-            if !std::mem::replace(&mut self.has_logged_outage, true) {
-                let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
-                program_log::write(Level::Warn, "shared", text, Fields::default());
-            }
-            return;
+        if !error.is_outage() && !matches!(error, Error::Lost(_)) {
+            return self.fail(error);
         }
+        self.pause();
+        if !std::mem::replace(&mut self.has_logged_outage, true) {
+            let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
+            program_log::write(Level::Warn, "shared", text, Fields::default());
+        }
+    }
+
+    /// Recalls all shards, and takes no further part until an `acquire` after this error.
+    fn fail(&mut self, error: Error) {
         Vec::from_iter(self.owned.keys().copied()).into_iter().for_each(|it| self.recall(it));
         (self.asked_at, self.seat, self.watch) = (None, None, None);
         self.claiming.clear();
+        let has_left = error == Error::Lost(Loss::Ended);
+        if has_left || self.waiters.is_empty() && self.failure.is_none() {
+            self.failure = Some(error.clone());
+        }
         self.waiters.drain(..).for_each(|waiter| _ = waiter.send(Err(error.clone())));
     }
 
@@ -344,8 +382,8 @@ impl Participant {
         if let Some(&(since, _)) = self.seat.as_ref().and_then(|seat| seat.held.as_ref()) {
             if let Some(other) = self.division.earlier_count(self.count, since) {
                 return Err(Error::Value(format!(
-                    "this process divides {:?} into {} shards, but a running process divides it into \
-                     {other}; to change the count, stop all processes first",
+                    "this process divides {:?} into {} shards, but an earlier one divides it into \
+                     {other}; to change the count, stop all processes, and let the leases of killed ones end",
                     self.name, self.count
                 )));
             }

@@ -96,7 +96,12 @@ pub(super) fn message(feed: &mut Feed<'_>, known: &Known) -> Message {
             leader_commit: Index(number()),
             quorum_age_us: number(),
             confirmation: Some(Index(number())).filter(|token| token.0 > 0).map(|token| {
-                crate::raft::message::Confirmation { token, seq: token.0, lag_us: token.0 / 2 }
+                crate::raft::message::Confirmation {
+                    token,
+                    seq: token.0,
+                    lag_us: token.0 / 2,
+                    timeout_us: token.0,
+                }
             }),
         })),
         9 => Message::Raft(RaftMessage::HeartbeatReply(HeartbeatReply {

@@ -19,7 +19,7 @@
 //!                             1  Mismatch   n prev_log_index, n hint_index, n hint_term
 //!                             2  Stale
 //!    9  Heartbeat           n term, n seq, n leader_commit, n quorum_age_us, n token or 0;
-//!                          with a token: n seq, n lag_us; from feature level 4 on
+//!                          with a token: n seq, n lag_us, n timeout_us; from feature level 4 on
 //!   10  HeartbeatReply      n term, n seq, n matched, n verified, 1 full, 1 stalled
 //!   11  CommitNotice        n term, n leader_commit
 //!   12  ReadIndex           n id
@@ -219,7 +219,7 @@ fn put_raft_message(message: &RaftMessage, out: &mut Vec<u8>) {
             put_numbers(KIND_HEARTBEAT, [term.0, seq, leader_commit.0, quorum_age_us, token], out);
             confirmation
                 .iter()
-                .flat_map(|it| [it.seq, it.lag_us])
+                .flat_map(|it| [it.seq, it.lag_us, it.timeout_us])
                 .for_each(|it| put_varint(out, it));
         }
         RaftMessage::HeartbeatReply(reply) => {
@@ -343,7 +343,12 @@ fn take_raft_message(kind: u8, from: &mut Reader<'_>) -> Result<RaftMessage, Dec
             quorum_age_us: from.varint()?,
             confirmation: match take_index(from)? {
                 Index(0) => None,
-                token => Some(Confirmation { token, seq: from.varint()?, lag_us: from.varint()? }),
+                token => Some(Confirmation {
+                    token,
+                    seq: from.varint()?,
+                    lag_us: from.varint()?,
+                    timeout_us: from.varint()?,
+                }),
             },
         }),
         KIND_HEARTBEAT_REPLY => RaftMessage::HeartbeatReply(HeartbeatReply {
