@@ -14,10 +14,9 @@ type Result = std::result::Result<(), Box<dyn Error>>;
 
 /// The start of the names of the wheel's special directories.
 const PREFIX: &str = concat!("kontiki_raft-", env!("CARGO_PKG_VERSION"));
-const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
 fn main() -> Result {
-    for path in ["src", "Cargo.toml", "python/Cargo.lock"].iter().chain(&LICENCES) {
+    for path in ["src", "Cargo.toml", "python/Cargo.lock"] {
         println!("cargo::rerun-if-changed=../{path}");
     }
     if !cfg!(feature = "program") {
@@ -71,7 +70,7 @@ fn build_program(out: &Path, target: &str) -> Result {
     Ok(())
 }
 
-/// Copies the licences of Kontiki and of all crates that the build uses. The module and the program
+/// Copies the licences of all crates that the build uses. The module and the program
 /// contain the code of most of these crates, whose licences require attribution.
 fn collect_licences(out: &Path, target: &str) -> Result {
     let licences = out.join(format!("{PREFIX}.dist-info/licenses"));
@@ -80,12 +79,6 @@ fn collect_licences(out: &Path, target: &str) -> Result {
         fs::remove_dir_all(&licences)?;
     }
     fs::create_dir_all(&licences)?;
-    // The sdist has pyproject.toml next to these files. maturin then adds them, and refuses duplicates.
-    if !Path::new("../pyproject.toml").exists() {
-        for name in LICENCES {
-            fs::copy(Path::new("..").join(name), licences.join(name))?;
-        }
-    }
     let output = Command::new(env::var("CARGO")?)
         .args(["metadata", "--locked", "--format-version", "1", "--all-features"])
         .args(["--filter-platform", target])

@@ -20,7 +20,7 @@ jobs:
     steps:
       # Tests compare stored files byte by byte, so Windows must not convert their line endings.
       - run: git config --global core.autocrlf false
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: cargo test --locked --no-fail-fast
 
   wheel:
@@ -34,8 +34,8 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.10" # the wheel also works with all later versions
       - run: pip install "maturin[zig]>=1.17,<2"
@@ -44,7 +44,7 @@ jobs:
           maturin build --manifest-path python/Cargo.toml --release --locked --out dist
           ${{ runner.os == 'Linux' && '--zig --compatibility manylinux2014' || '' }}
       - run: pip install dist/*.whl && python -c "import kontiki_raft" && kontiki --version
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: wheel-${{ matrix.os }}
           path: dist/*.whl

@@ -5,23 +5,16 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Receiver;
-use kontiki::{Config, Entry, Event, RaftNode, Role};
+use kontiki::{Config, Event, FaultInjector, RaftNode, Role};
 use serde_json::{Map, json};
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Lets a node fail when it commits its own name. It then ends without any message, whereas `stop`
-/// would notify the others.
-fn fail_on_own_name(name: &str, entry: &Entry) {
-    if entry.value() == name {
-        std::panic::resume_unwind(Box::new("the benchmark lets this node fail"));
-    }
-}
 
 pub struct Cluster {
     pub nodes: Vec<RaftNode>,
     pub names: Vec<String>,
     events: Receiver<Event>,
+    faults: FaultInjector,
 }
 
 impl Cluster {
@@ -40,15 +33,14 @@ impl Cluster {
             nodes.insert(name.clone(), json!({"ip": "127.0.0.1", "port": port, "role": role}));
         }
         drop(held);
-        let config = Config::try_from(json!({"nodes": nodes, "data_dir": false}))?
-            .on_commit(fail_on_own_name);
+        let config = Config::try_from(json!({"nodes": nodes, "data_dir": false}))?;
         let events = config.events();
         let nodes: Vec<RaftNode> =
             names.iter().map(|name| RaftNode::new(&config, name)).collect::<Result<_, _>>()?;
         for node in &nodes {
             node.start()?;
         }
-        let cluster = Cluster { nodes, names, events };
+        let cluster = Cluster { nodes, names, events, faults: config.faults().clone() };
         let since = Instant::now();
         while !cluster.nodes.iter().all(|node| {
             let members = node.check_committed_entry().members;
@@ -67,7 +59,7 @@ impl Cluster {
         self.names.iter().position(|name| *name == leader)
     }
 
-    /// Lets a node fail. Returns the time until the first running node reports it as down, and the
+    /// Crashes a node. Returns the time until the first running node reports it as down, and the
     /// time until all running nodes do.
     pub fn detection_time_of(
         &self,
@@ -75,15 +67,8 @@ impl Cluster {
     ) -> Result<(Duration, Duration), Box<dyn Error>> {
         while self.events.try_recv().is_ok() {}
         let is_running = |node: &&RaftNode| node.check_committed_entry().role != Role::Stopped;
-        let (node, since) = (&self.nodes[stopped], Instant::now());
-        drop(node.client_request(self.names[stopped].as_str())?);
-        while is_running(&node) {
-            if since.elapsed() > TIMEOUT {
-                return Err("timed out waiting for the node to fail".into());
-            }
-            std::thread::yield_now();
-        }
         let stopped_at = Instant::now();
+        self.faults.crash(&self.names[stopped])?;
         let others = self.nodes.iter().filter(is_running).count();
         let (mut first, mut reports) = (None, 0);
         while reports < others {

@@ -30,7 +30,7 @@ from .locks import Guard, Lock, Owner
 from .maps import Changes, HeldKey, Map, Prefix, Versioned
 from .node import RaftNode, Remote, Shared
 from .pending import Pending
-from .queues import Job, Queue, SetAsideJob
+from .queues import Job, ListedJob, Queue, SetAsideJob
 from .replicated import Replicated, command, query
 from .request import Reply, Request
 from .shards import Shard, Shards
@@ -61,6 +61,7 @@ __all__ = [
     "HeldKey",
     "Job",
     "LockDelay",
+    "ListedJob",
     "Lost",
     "Map",
     "Member",

@@ -112,6 +112,14 @@ class Prefix(Mapping[str, V]):
         """Returns the number of keys, without reading them."""
         return Pending(self._client.count_keys(self.name, self._prefix), json.loads)
 
+    def times_left(self) -> Pending[dict[str, float]]:
+        """Returns the seconds that each expiring key has left."""
+        return Pending(self._client.times_left(self.name, self._prefix), json.loads)
+
+    def remove_all(self) -> Pending[int]:
+        """Removes all these keys in one command. Returns their number."""
+        return Pending(self._client.remove_all(self.name, self._prefix), json.loads)
+
     def changes_since(self, version: int, key: str | None = None) -> Pending[Changes[V]]:
         """Waits for changes of all keys or one key. Version 0 returns everything at once."""
         self._check_key(key)
@@ -202,6 +210,14 @@ class Map(Prefix[V], MutableMapping[str, V]):
     def remove(self, key: str, version: int | None = None) -> Pending[bool]:
         """Removes the key, if it has this version. Returns whether it did."""
         return Pending(self._client.remove(self.name, key, version), json.loads)
+
+    def time_left(self, key: str) -> Pending[float | None]:
+        """Returns the seconds until a key expires, or `None` if it does not or is missing."""
+        return Pending(self._client.time_left(self.name, key), json.loads)
+
+    def renew(self, key: str, ttl: float) -> Pending[bool]:
+        """Lets a key expire after `ttl` seconds, and wakes no watcher. False if it is missing."""
+        return Pending(self._client.renew(self.name, key, ttl), json.loads)
 
     def hold(self, key: str, value: V) -> Pending[HeldKey]:
         """Sets a key that ends with its guard or its process. A long outage ends it, too.

@@ -1,11 +1,16 @@
 """Queues of jobs."""
 
 import asyncio
+import dis
 import json
+import sys
+from collections.abc import Coroutine
 from dataclasses import dataclass
-from typing import Any, Generic
+from types import FrameType
+from typing import Any, Generic, Literal
+from weakref import ref
 
-from . import _native
+from . import _native, _runtime
 from ._native import encode_stored
 from ._typing import V
 from .claims import _Claim
@@ -14,6 +19,7 @@ from .pending import Pending, _PendingClaim
 
 # The exit codes of a worker that ends by itself, or after SIGINT or SIGTERM.
 _CLEAN_CODES = (None, 0, 130, 143)
+_LOOPS = (dis.opmap["FOR_ITER"], dis.opmap["GET_ANEXT"])
 
 
 class Job(_Claim, Generic[V]):
@@ -31,11 +37,21 @@ class Job(_Claim, Generic[V]):
         """Returns the job without a failed attempt, as a clean exit in `with` does."""
         return Pending(self._claim.put_back(), json.loads)
 
+    def fail(self, reason: object) -> Pending[None]:
+        """Returns the job after a failed attempt, as an exception in `with` does."""
+        return Pending(self._claim.fail(_text_of(reason), None), json.loads)
+
+    def retry_after(self, seconds: float, reason: object) -> Pending[None]:
+        """Like `fail`, with this delay instead of that of the queue."""
+        return Pending(self._claim.fail(_text_of(reason), seconds), json.loads)
+
     def _give_up(self, error: object) -> None:
         is_exit = isinstance(error, SystemExit) and error.code in _CLEAN_CODES
         is_stop = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
         if (is_exit or is_stop) and self.is_held():
             self._claim.put_back()
+        elif error is not None and self.is_held():
+            self.fail(error)
         super()._give_up(error)
 
 
@@ -46,6 +62,55 @@ class SetAsideJob:
     id: int
     attempts: int
     value: Any
+    error: str | None = None
+
+
+@dataclass(frozen=True)
+class ListedJob:
+    """`worker` is the label of a running job, and `due_in` the seconds of a delayed one."""
+
+    id: int
+    attempts: int
+    value: Any
+    error: str | None
+    worker: str | None
+    due_in: float | None
+
+
+class _Jobs(Endless[Job[V]]):
+    """A job that only the variable of the loop keeps would stay running during the next wait."""
+
+    _last: "ref[Job[V]] | None" = None
+
+    def __next__(self) -> Job[V]:
+        self._return_forgotten_job(sys._getframe(1))
+        job = super().__next__()
+        self._last = ref(job)
+        return job
+
+    def __anext__(self) -> Coroutine[Any, Any, Job[V]]:
+        self._return_forgotten_job(sys._getframe(1))
+        return self._next_job()
+
+    async def _next_job(self) -> Job[V]:
+        job = await super().__anext__()
+        self._last = ref(job)
+        return job
+
+    def _return_forgotten_job(self, caller: FrameType) -> None:
+        job = self._last and self._last()
+        if job is None or not job.is_held() or caller.f_code.co_code[caller.f_lasti] not in _LOOPS:
+            return
+        # Both objects have a variable here. A job in a list or a thread has two further owners.
+        probe = object()
+        has_one_owner = sys.getrefcount(job) == sys.getrefcount(probe) + 1
+        if not has_one_owner or all(it is not job for it in caller.f_locals.values()):
+            return
+        if not job._has_transaction:
+            reason = "the loop has continued without `with job` or `job.done()`"
+            _runtime.logger.warning("%s returns, because %s", self._what, reason)
+            job.fail(reason)
+        job._claim.abandon()
 
 
 class Queue(Generic[V]):
@@ -54,18 +119,20 @@ class Queue(Generic[V]):
     In such a loop, `with job` logs that its job was lost, instead of raising `Lost`.
     """
 
-    def __init__(self, client: _native.Structures, name: str, attempts: int | None) -> None:
+    def __init__(self, client: _native.Structures, name: str, attempts: int | None, delays: list[float] | None) -> None:
         if attempts is not None and not 1 <= attempts < 2**32:
             raise ValueError(f"attempts must be from 1 to {2**32 - 1}, not {attempts}")
         self._client = client
         self.name = name
         self._attempts = attempts
+        self._delays = delays
         self._what = f"a job of the queue {name!r}"
 
-    def push(self, job: V) -> Pending[None]:
+    def push(self, job: V) -> Pending[int]:
+        """Returns the id of the job."""
         return Pending(self._client.push(self.name, encode_stored(job, "job")), json.loads)
 
-    def push_after(self, seconds: float, job: V) -> Pending[None]:
+    def push_after(self, seconds: float, job: V) -> Pending[int]:
         """Stores the job at once, and appends it after this time."""
         text = encode_stored(job, "job")
         return Pending(self._client.push_after(self.name, seconds, text), json.loads)
@@ -79,12 +146,26 @@ class Queue(Generic[V]):
             job._name_in_loop = name_in_loop
             return job
 
-        name, attempts = self.name, self._attempts
-        return _PendingClaim(lambda it: it.take(name, attempts), convert, self._client, self._what)
+        terms = (self.name, self._attempts, self._delays)
+        return _PendingClaim(lambda it: it.take(*terms), convert, self._client, self._what)
 
     def waiting(self) -> Pending[int]:
         """Returns the number of jobs that wait for a worker or for the end of a delay."""
         return Pending(self._client.waiting(self.name), json.loads)
+
+    def jobs(
+        self, state: Literal["waiting", "delayed", "running"], after: int = 0
+    ) -> Pending[list[ListedJob]]:
+        """Returns up to 1,000 jobs by id. Continue `after` the last id until a page is empty."""
+        return Pending(self._client.jobs(self.name, state, after), _listed)
+
+    def cancel(self, id: int) -> Pending[bool]:
+        """Removes a job in any state. The result is false if there is no such job."""
+        return Pending(self._client.cancel(self.name, id), json.loads)
+
+    def clear(self) -> Pending[int]:
+        """Cancels all jobs, also those that were set aside. Returns their number."""
+        return Pending(self._client.clear(self.name), json.loads)
 
     def set_aside(self) -> Pending[list[SetAsideJob]]:
         """Returns the jobs that have failed their last attempt."""
@@ -101,11 +182,20 @@ class Queue(Generic[V]):
     def __iter__(self) -> Endless[Job[V]]:
         timeout = self._client.timeout
         name_in_loop = self._what if timeout is None else None
-        return Endless(lambda: self._take(name_in_loop), self._what, timeout)
+        return _Jobs(lambda: self._take(name_in_loop), self._what, timeout)
 
     def __aiter__(self) -> Endless[Job[V]]:
         return self.__iter__()
 
 
 def _set_aside(text: str) -> list[SetAsideJob]:
-    return [SetAsideJob(id, attempts, json.loads(job)) for id, attempts, job in json.loads(text)]
+    return [SetAsideJob(id, count, json.loads(job), it) for id, count, job, it in json.loads(text)]
+
+
+def _listed(text: str) -> list[ListedJob]:
+    return [ListedJob(id, count, json.loads(job), *it) for id, count, job, *it in json.loads(text)]
+
+
+def _text_of(reason: object) -> str:
+    text = repr(reason) if isinstance(reason, BaseException) else str(reason)
+    return text.encode(errors="backslashreplace").decode()  # a file name can have surrogates

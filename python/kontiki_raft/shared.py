@@ -2,6 +2,7 @@
 
 import builtins
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -41,6 +42,7 @@ class Structure:
     waiter_count: int
     owners: list[Owner]
     waiters: list[str | None]
+    bytes: int = 0
 
 
 class SharedClient:
@@ -91,9 +93,15 @@ class SharedClient:
     def counter(self, name: str) -> Counter:
         return Counter(self._client, name)
 
-    def queue(self, name: str, *, attempts: int | None = None) -> Queue[Any]:
-        """With `attempts`, a job that this object takes is set aside after so many failures."""
-        return Queue(self._client, name, attempts)
+    def queue(
+        self, name: str, *, attempts: int | None = None, delays: Iterable[float] | None = None
+    ) -> Queue[Any]:
+        """With `attempts`, a job that this object takes is set aside after so many failures.
+
+        `delays` are the seconds after each failure, by default 0, 5, 30, 150 and 300. The last one
+        repeats.
+        """
+        return Queue(self._client, name, attempts, None if delays is None else [*delays])
 
     def lock(self, name: str, *, publish: object = None) -> Lock:
         """While this object owns the lock, others read `publish` as the `value` of its owner."""

@@ -1,7 +1,7 @@
 """Transactions over maps, counters and queues."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from . import _native
@@ -10,7 +10,7 @@ from ._step import _Step
 from ._typing import V
 from .counters import Counter
 from .locks import Guard
-from .maps import HeldKey, Map
+from .maps import HeldKey, Map, Prefix
 from .pending import Pending, _Reminder
 from .queues import Job, Queue
 
@@ -19,10 +19,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Committed:
-    """The version that each `put` has given its key, and the sum after each `add`."""
+    """The version that each `put` has given its key, the sum after each `add`, and the job ids."""
 
     versions: list[int]
     sums: list[int]
+    jobs: list[int] = field(default_factory=list, compare=False)
 
 
 class Transaction:
@@ -45,6 +46,10 @@ class Transaction:
         """The key must have this version, or be absent for `None`. Otherwise: `Conflict`."""
         return self._with(_Step("if_version", _checked(map, Map).name, key, number=version or 0))
 
+    def if_empty(self, keys: Prefix[Any]) -> "Transaction":
+        """This map or prefix must have no keys. Otherwise: `Conflict`."""
+        return self._with(_Step("if_empty", _checked(keys, Prefix).name, keys._prefix))
+
     def if_held(self, guard: Guard | Job[Any] | HeldKey) -> "Transaction":
         """This process must still have the lock, the job or the key. Otherwise: `Lost`."""
         self._claims.append((_checked(guard, Guard, Job, HeldKey)._claim, False))
@@ -65,6 +70,9 @@ class Transaction:
 
     def remove(self, map: Map[Any], key: str) -> "Transaction":
         return self._with(_Step("remove", _checked(map, Map).name, key))
+
+    def remove_all(self, keys: Prefix[Any]) -> "Transaction":
+        return self._with(_Step("remove_all", _checked(keys, Prefix).name, keys._prefix))
 
     def add(self, counter: Counter, amount: int = 1) -> "Transaction":
         return self._with(_Step("add", _checked(counter, Counter).name, number=amount))

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Output};
-use crate::errors::{Failure, name_of};
+use crate::errors::{Failure, duration, name_of};
 use crate::process::Local;
 use crate::remote::KeepOpen;
 use crate::structures::{Stored, call, text};
@@ -121,6 +121,15 @@ impl Claim {
     fn put_back(&self) -> Result<Call, Failure> {
         let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
         Ok(call(&client, job.put_back(), text))
+    }
+
+    fn fail(&self, reason: &str, seconds: Option<f64>) -> Result<Call, Failure> {
+        let delay = seconds.map(duration).transpose()?;
+        let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
+        Ok(match delay {
+            Some(delay) => call(&client, job.retry_after(delay, reason), text),
+            None => call(&client, job.fail(reason), text),
+        })
     }
 
     fn is_wanted_back(&self) -> Result<bool, Failure> {

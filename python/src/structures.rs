@@ -1,9 +1,11 @@
 //! Maps, counters, queues, locks and transactions.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use kontiki::bindings::earlier_commands;
 use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Structure, Versioned};
+use kontiki::shared::{JobState, ListedJob};
 use pyo3::prelude::*;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -51,7 +53,7 @@ fn owner(it: Owner) -> Value {
 
 fn structure(it: Structure) -> Value {
     json!({
-        "kind": it.kind, "name": it.name, "size": it.size, "delayed": it.delayed,
+        "kind": it.kind, "name": it.name, "size": it.size, "bytes": it.bytes, "delayed": it.delayed,
         "set_aside": it.set_aside, "owner_count": it.owner_count, "waiter_count": it.waiter_count,
         "lock_delay": it.lock_delay.map(|it| json!([it.length_ms as f64 / 1000.0, it.token])),
         "owners": Vec::from_iter(it.owners.into_iter().map(owner)), "waiters": it.waiters,
@@ -233,6 +235,25 @@ impl Structures {
         claim(&self.keep_open, move || map.try_hold(&key, &value), |key| key.map(Held::Key))
     }
 
+    fn remove_all(&self, name: &str, prefix: &str) -> Sent {
+        self.json(self.map(name, None)?.prefix(prefix).remove_all())
+    }
+
+    fn renew(&self, name: &str, key: &str, seconds: f64) -> Sent {
+        self.json(self.map(name, None)?.renew(key, duration(seconds)?))
+    }
+
+    fn time_left(&self, name: &str, key: &str) -> Sent {
+        let output = |time: Option<Duration>| text(time.map(|it| it.as_secs_f64()));
+        Ok(call(&self.keep_open, self.map(name, None)?.time_left(key), output))
+    }
+
+    fn times_left(&self, name: &str, prefix: &str) -> Sent {
+        Ok(call(&self.keep_open, self.map(name, None)?.prefix(prefix).times_left(), |times| {
+            text(BTreeMap::from_iter(times.into_iter().map(|(key, it)| (key, it.as_secs_f64()))))
+        }))
+    }
+
     fn count_keys(&self, name: &str, prefix: &str) -> Sent {
         self.json(self.map(name, None)?.prefix(prefix).len())
     }
@@ -271,16 +292,41 @@ impl Structures {
         self.json(self.client()?.queue::<Value>(name).waiting())
     }
 
-    fn take(&self, name: &str, attempts: Option<u32>) -> Sent {
-        let queue = self.client()?.queue(name);
+    fn take(&self, name: &str, attempts: Option<u32>, delays: Option<Vec<f64>>) -> Sent {
+        let mut queue = self.client()?.queue(name);
+        if let Some(delays) = delays {
+            queue = queue.delays(delays.into_iter().map(duration).collect::<Result<Vec<_>, _>>()?);
+        }
         let queue = attempts.map_or_else(|| queue.clone(), |limit| queue.attempts(limit));
         claim(&self.keep_open, move || queue.take(), |job| Some(Held::Job(job)))
     }
 
     fn set_aside(&self, name: &str) -> Sent {
         Ok(call(&self.keep_open, self.client()?.queue::<Value>(name).set_aside(), |jobs| {
-            text(Value::from_iter(jobs.into_iter().map(|it| json!([it.id, it.attempts, it.json]))))
+            text(Value::from_iter(
+                jobs.into_iter().map(|it| json!([it.id, it.attempts, it.json, it.error])),
+            ))
         }))
+    }
+
+    fn jobs(&self, name: &str, state: &str, after: u64) -> Sent {
+        let state: JobState = serde_json::from_value(state.into())?;
+        let fields = |it: ListedJob| {
+            let due_in = it.due_in().map(|time| time.as_secs_f64());
+            json!([it.id, it.attempts, it.json, it.error, it.worker, due_in])
+        };
+        let page = self.client()?.queue::<Value>(name).jobs(state, after);
+        Ok(call(&self.keep_open, page, move |jobs| {
+            text(Value::from_iter(jobs.into_iter().map(fields)))
+        }))
+    }
+
+    fn cancel(&self, name: &str, id: u64) -> Sent {
+        self.json(self.client()?.queue::<Value>(name).cancel(id))
+    }
+
+    fn clear(&self, name: &str) -> Sent {
+        self.json(self.client()?.queue::<Value>(name).clear())
     }
 
     fn retry(&self, name: &str, id: u64) -> Sent {
@@ -323,6 +369,8 @@ impl Structures {
         for Step { kind, name, key, json, number, seconds } in steps {
             all = match kind.as_str() {
                 "if_version" => all.if_version(&self.map(&name, None)?, &key, number as u64),
+                "if_empty" => all.if_empty(&self.map(&name, None)?.prefix(&key)),
+                "remove_all" => all.remove_all(&self.map(&name, None)?.prefix(&key)),
                 "put" => all.put(&self.map(&name, seconds)?, &key, &value(&json)?),
                 "remove" => all.remove(&self.map(&name, None)?, &key),
                 "add" => all.add(&client.counter(name), number),
@@ -334,6 +382,6 @@ impl Structures {
                 _ => return Err(Failure::new("invalid", format!("unknown kind of step: {kind}"))),
             };
         }
-        Ok(call(&self.keep_open, all.commit(), |it| text((it.versions, it.sums))))
+        Ok(call(&self.keep_open, all.commit(), |it| text((it.versions, it.sums, it.jobs))))
     }
 }

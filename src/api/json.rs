@@ -89,7 +89,7 @@ enum RequestErrorJson {
 }
 
 /// Writes the public fields except for `entry`, and `health`, `has_rejoined`, `failure_tolerance`,
-/// `different_states` and `version_blockers`. A duration is a number of seconds, and its key ends with `_seconds`.
+/// `different_states`, `version_blockers` and `shared_bytes`. A duration is a number of seconds, and its key ends with `_seconds`.
 impl Serialize for Status {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut json = StatusJson::serialize(self, ToValue).map_err(ser::Error::custom)?;
@@ -97,6 +97,7 @@ impl Serialize for Status {
         json["has_rejoined"] = json!(self.has_rejoined());
         json["failure_tolerance"] = json!(self.failure_tolerance());
         json["different_states"] = json!(self.different_states());
+        json["shared_bytes"] = json!(self.shared_bytes());
         json["version_blockers"] = json!(self.version_blockers());
         json.serialize(serializer)
     }
@@ -165,7 +166,8 @@ mod tests {
                 "last_index": 9, "election_in_seconds": 0.125, "program_version": 10,
                 "feature_level": 3, "pending_requests": 11,
                 "health": {"kind": "failed", "reason": "no disk", "message": "failed: no disk"},
-                "has_rejoined": false, "version_blockers": [], "failure_tolerance": null,
+                "has_rejoined": false, "version_blockers": [], "shared_bytes": null,
+                "failure_tolerance": null,
             },
             "needs_operator": true, "unapplied_commits": 12, "machine_busy_for_seconds": 4.5,
             "skipped_until": 13, "diverged_at": 14, "different_states": 1,

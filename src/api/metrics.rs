@@ -73,6 +73,9 @@ impl Status {
     pub fn metrics(&self) -> Vec<Metric> {
         let mut metrics = status_metrics(self);
         metrics.extend(peer_metrics(self));
+        let help = "Size of the shared structures. Writes fail at 256 MiB.";
+        metrics
+            .extend(self.shared_bytes().map(|it| gauge("kontiki_shared_bytes", help, it as f64)));
         if let Some(recorder) = &self.details.recorder {
             metrics.extend(recorded_metrics(recorder));
             metrics.extend(disk_metrics(recorder));

@@ -99,6 +99,8 @@ pub(crate) struct Recorder {
     /// Size of the node's files, and free space on their disk, in bytes. 0 if unknown.
     pub(crate) disk_bytes: AtomicU64,
     pub(crate) disk_free_bytes: AtomicU64,
+    /// Size of the shared structures plus 1, or 0 for another state machine.
+    shared_bytes: AtomicU64,
 }
 
 impl Recorder {
@@ -121,6 +123,14 @@ impl Recorder {
             let bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
             self.disk_free_bytes.store(bytes.max(1), Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn record_shared_bytes(&self, bytes: Option<u64>) {
+        bytes.into_iter().for_each(|bytes| self.shared_bytes.store(bytes + 1, Ordering::Relaxed));
+    }
+
+    pub(crate) fn shared_bytes(&self) -> Option<u64> {
+        self.shared_bytes.load(Ordering::Relaxed).checked_sub(1)
     }
 
     /// Records the end of a request.

@@ -153,6 +153,8 @@ pub(crate) struct StatusDetails {
     pub(crate) probation_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) version_blockers: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) shared_bytes: Option<u64>,
     /// Heartbeat interval of the leader, or of this node if that is longer.
     #[serde(rename = "heartbeat_seconds", with = "heartbeat")]
     pub(crate) heartbeat: Duration,
@@ -197,6 +199,12 @@ impl Status {
     /// [comparison](crate::guide::state_machines#comparing-the-states). The log names them.
     pub fn different_states(&self) -> usize {
         self.details.different_states
+    }
+
+    /// Returns what the [shared structures](crate::shared) count towards
+    /// [their limit](crate::shared::MAX_STATE_BYTES), or `None` if the node has none.
+    pub fn shared_bytes(&self) -> Option<u64> {
+        self.details.shared_bytes
     }
 
     /// Returns the members that keep the [program version](Status::program_version) or the feature level

@@ -102,6 +102,7 @@ impl NodeAccess<'_> {
         status.pending_requests = mailbox.limiter.requests();
         status.details.skipped_until.take_if(|until| *until <= settings.accept_skipped_until);
         status.details.cluster_name = settings.cluster_name.clone();
+        status.details.shared_bytes = mailbox.recorder.shared_bytes();
         status.details.recorder = Some(Arc::clone(&mailbox.recorder));
         status
     }

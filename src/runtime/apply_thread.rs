@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 use crate::api::client::RequestResult;
 use crate::api::error::Error;
+use crate::api::inner_ticks;
 use crate::engine::{self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, UnreportedResults};
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
@@ -280,6 +281,7 @@ impl Worker {
         let perform = || engine::perform(rsm, job, continues, has_time);
         let outcome = catch_unwind(AssertUnwindSafe(perform));
         let duration_us = stopwatch.elapsed().as_micros() as u64;
+        mailbox.recorder.record_shared_bytes(inner_ticks::take_bytes());
         mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
         if has_entries {
             mailbox.recorder.apply_time.record(duration_us);

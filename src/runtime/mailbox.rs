@@ -22,6 +22,7 @@ use crate::api::state_machine::CommandCheck;
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::runtime::published::Published;
 use crate::threads::callback_guard::{Process, drop_without_panic};
+use crate::threads::plain_mutex::PlainMutex;
 use crate::types::ids::{Time, WriteNumber};
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
@@ -227,7 +228,7 @@ pub(crate) struct Mailbox {
     run_and_state: AtomicU64,
     pub(crate) limiter: Arc<RequestLimiter>,
     pub(crate) recorder: Arc<Recorder>,
-    pub(crate) published: Mutex<Published>,
+    pub(crate) published: PlainMutex<Published>,
     /// The check of the current state machine for new commands.
     pub(crate) command_check: RwLock<Option<CommandCheck>>,
     failure: Mutex<Option<String>>,
@@ -259,7 +260,7 @@ impl Mailbox {
             run_and_state: AtomicU64::new(encode_state(1, RunState::NotStarted)),
             limiter: Arc::default(),
             recorder: Arc::new(Recorder::new(directory)),
-            published: Mutex::new(Published::empty()),
+            published: PlainMutex::new(Published::empty()),
             command_check: RwLock::new(None),
             failure: Mutex::new(None),
             unavailable: Mutex::new(None),

@@ -1,5 +1,6 @@
 //! The futures and the guards through which a program uses the `Keeper` of its client.
 
+use std::convert::identity;
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,7 +11,9 @@ use crate::api::client::ledger::Tracking;
 use super::claimant::{Terms, WaitId, Watchdog};
 use super::connection::Connection;
 use super::error::{Error, Loss};
-use super::format::{ClaimId, ClaimState, End, Fate, Revocation, Target, Text};
+use super::format::{
+    Action, ClaimId, ClaimState, End, Fate, MAX_ERROR_BYTES, Revocation, Target, Text,
+};
 use super::keeper::{Keeper, KeeperHandle, Sleeper};
 use super::operation::Operation;
 use super::writes;
@@ -96,6 +99,13 @@ impl Claimer {
         Ok(id.map(|id| Claim { id, keeper: Arc::clone(keeper) }))
     }
 
+    /// Records that the program removes the keys with a prefix.
+    pub fn forget_prefix(&self, map: &Text, prefix: &str) {
+        self.keeper
+            .get()
+            .and_then(|it| it.0.call(|claimant, _| claimant.forget_prefix(map, prefix)));
+    }
+
     /// Records that the program removes a key.
     pub fn forget_key(&self, map: &Text, key: &str) {
         self.keeper
@@ -172,7 +182,20 @@ impl OwnedClaim {
 
     /// Ends the claim. Fails with `Lost` if it was lost before. Its job is not done then, because
     /// the worker may have stopped for this reason.
-    pub fn release(mut self, end: End) -> Operation<()> {
+    pub fn release(self, end: End) -> Operation<()> {
+        self.release_with(end, identity)
+    }
+
+    /// Like `release`, for a job that has failed.
+    pub fn fail(self, error: &str, delay_ms: Option<u64>) -> Operation<()> {
+        let fits = |(at, it): &(usize, char)| at + it.len_utf8() <= MAX_ERROR_BYTES;
+        let error =
+            String::from_iter(error.char_indices().take_while(fits).map(|(_, it)| it)).into();
+        let fail = Action::Fail { id: self.claim.id, error, delay_ms };
+        self.release_with(End::NotDone, |_| fail)
+    }
+
+    fn release_with(mut self, end: End, replace: impl FnOnce(Action) -> Action) -> Operation<()> {
         let command = self.claim.keeper.call(|it, facts| it.release(self.claim.id, end, facts));
         let Some(command) = command.unwrap_or(Err(Loss::Ended)).map_err(Error::Lost).transpose()
         else {
@@ -181,7 +204,7 @@ impl OwnedClaim {
         let tracking =
             if end == End::Done { Tracking::Write(&writes::DONE) } else { Tracking::Claim };
         let is_sent = command.is_ok();
-        let sent = self.claimer.connection.within(None).start_write(tracking, command);
+        let sent = self.claimer.connection.within(None).start_write(tracking, command.map(replace));
         if is_sent && end != End::Done {
             self.end = end;
         }

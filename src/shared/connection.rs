@@ -231,14 +231,13 @@ impl Connection {
     }
 
     /// Starts a transaction with one effect, and no condition.
-    pub fn commit_effect(
+    pub fn commit_effect<T: 'static>(
         &self,
         kind: &'static WriteKind,
         effect: Result<Effect, Error>,
-    ) -> Operation<()> {
-        let (claims, versions) = Default::default();
-        let action = effect.map(|it| Action::Transaction { claims, versions, effects: vec![it] });
-        self.write(kind, action, drop::<Outcome>)
+        finish: fn(Outcome) -> T,
+    ) -> Operation<T> {
+        self.write(kind, effect.map(|it| Action::transaction(Vec::new(), vec![it])), finish)
     }
 
     /// Sends a query or a watch. Returns `None` if it has no answer yet.

@@ -31,8 +31,11 @@ impl Counter {
 
     /// Sets the value.
     pub fn set(&self, value: i64) -> Operation<()> {
-        self.connection
-            .commit_effect(&writes::SET, Ok(Effect::Set { counter: self.name.clone(), value }))
+        self.connection.commit_effect(
+            &writes::SET,
+            Ok(Effect::Set { counter: self.name.clone(), value }),
+            drop,
+        )
     }
 
     /// Returns the value.

@@ -21,7 +21,7 @@ pub enum Error {
     Limit(String),
     /// A value cannot be encoded, or a stored value has another type.
     Value(String),
-    /// A condition of a [transaction](super::Transaction) on a key does not hold. Nothing has changed.
+    /// A condition of a [transaction](super::Transaction) on a key or a prefix does not hold. Nothing has changed.
     #[non_exhaustive]
     Conflict {
         /// The name of the map.
@@ -47,7 +47,7 @@ pub enum Loss {
     Broken,
     /// Another call [holds](super::Map::hold) the key now.
     TakenOver,
-    /// A client has removed the key.
+    /// A client has removed the key, or cancelled the job.
     Removed,
     /// The program has not called [`keep_alive`](super::SharedClient::keep_alive) in time.
     Watchdog,
@@ -61,7 +61,7 @@ impl fmt::Display for Loss {
             Loss::Outage => "of an outage: the cluster has not confirmed it in time",
             Loss::Broken => "a client has broken the lock",
             Loss::TakenOver => "another call has taken the key over",
-            Loss::Removed => "a client has removed the key",
+            Loss::Removed => "a client has removed the key or the job",
             Loss::Watchdog => "the watchdog has expired: keep_alive was not called in time",
             Loss::Ended => "this process has ended it",
         })

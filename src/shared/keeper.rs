@@ -5,16 +5,17 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Condvar, PoisonError, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use crate::api::client::ledger::Ledger;
 use crate::monotonic_time;
 use crate::runtime::client_side::Releasable;
+use crate::threads::plain_mutex::PlainMutex;
 use crate::types::encoding::output::Output;
 
 use super::claimant::{Claimant, Facts, RequestId, Task, WaitId};
@@ -49,7 +50,7 @@ struct State {
 
 /// Receives the signals of the replies. Their threads must not wait for the `State`.
 struct Bell {
-    signals: Mutex<Signals>,
+    signals: PlainMutex<Signals>,
     thread: Condvar,
 }
 
@@ -107,7 +108,8 @@ impl KeeperHandle {
             has_handle: true,
         };
         let (replies, wakers) = Default::default();
-        let signals = Signals { replies, wakers, last_number: 0, wakes_at: Duration::MAX }.into();
+        let signals =
+            PlainMutex::new(Signals { replies, wakers, last_number: 0, wakes_at: Duration::MAX });
         let keeper = Arc::new(Keeper {
             ledger: Arc::clone(connection.client_side().ledger()),
             state: Mutex::new(Some(state)),
@@ -233,10 +235,10 @@ impl Keeper {
         while self.call(Claimant::on_time).is_some() {
             let mut signals = self.bell.signals.lock();
             while let Some(rest) = signals.wakes_at.checked_sub(monotonic_time()) {
-                match signals.wakes_at {
-                    Duration::MAX => self.bell.thread.wait(&mut signals),
-                    _ => _ = self.bell.thread.wait_for(&mut signals, rest.min(MAX_SLEEP)),
-                }
+                let time =
+                    if signals.wakes_at == Duration::MAX { rest } else { rest.min(MAX_SLEEP) };
+                let woken = self.bell.thread.wait_timeout(signals, time);
+                (signals, _) = woken.unwrap_or_else(PoisonError::into_inner);
             }
             signals.wakes_at = Duration::MAX;
         }

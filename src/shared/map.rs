@@ -1,5 +1,7 @@
 //! The public types `Map`, `Prefix` and `HeldKey`.
 
+use std::collections::BTreeMap;
+use std::convert::identity;
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -71,6 +73,25 @@ impl<V> Map<V> {
         })
     }
 
+    /// Returns the rest of a key's time to live, or `None` if it has none or is missing. The time can be up
+    /// to a second too long. Needs feature level 4.
+    pub fn time_left(&self, key: &str) -> Operation<Option<Duration>> {
+        let (connection, map, key) =
+            (self.claimer.connection.clone(), self.name.clone(), key.into());
+        Operation::start(async move {
+            let time_ms: Option<u64> = connection.ask(Query::TimeLeft { map, key }).await?;
+            Ok(time_ms.map(Duration::from_millis))
+        })
+    }
+
+    /// Lets a key expire after this time from now. It keeps its version, so no watcher is woken. Returns
+    /// whether the key exists. A held key still does not expire. Needs feature level 4.
+    pub fn renew(&self, key: &str, ttl: Duration) -> Operation<bool> {
+        let expire =
+            Action::Expire { map: self.name.clone(), key: key.into(), ttl_ms: millis(ttl) };
+        self.claimer.connection.write(&writes::RENEW, Ok(expire), identity)
+    }
+
     pub(super) fn encode(&self, value: &V) -> Result<Text, Error>
     where
         V: Serialize + DeserializeOwned,
@@ -127,14 +148,14 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
             let (map, key, value) = (self.name.clone(), key.into(), self.encode(value)?);
             let effects = vec![Effect::Put { map, key, value, ttl_ms: None }];
             let claims = vec![HeldClaim { id: claim.id, is_done: false }];
-            Ok(Action::Transaction { claims, versions: Vec::new(), effects })
+            Ok(Action::transaction(claims, effects))
         });
         let sent = self.claimer.connection.start_write(Tracking::Write(&writes::PUT_HELD), action);
         Operation::lazy(async move {
             match sent.await? {
                 Outcome::Committed { mut versions, .. } => required(versions.pop()),
                 Outcome::Lost { cause, .. } => Err(claim?.on_lost(cause)),
-                Outcome::Conflict { .. } => required(None),
+                Outcome::Conflict { .. } | Outcome::NotEmpty { .. } => required(None),
             }
         })
     }
@@ -215,6 +236,41 @@ pub struct Prefix<V> {
 }
 
 impl<V> Prefix<V> {
+    pub(super) fn parts(&self) -> (Text, Text) {
+        (self.map.name.clone(), self.prefix.clone())
+    }
+
+    /// Removes all these keys in one command, and returns their number. Needs feature level 4.
+    pub fn remove_all(&self) -> Operation<usize> {
+        let ((map, prefix), claimer) = (self.parts(), &self.map.claimer);
+        claimer.forget_prefix(&map, &prefix);
+        claimer.connection.write(
+            &writes::REMOVE_ALL,
+            Ok(Action::RemovePrefix { map, prefix }),
+            identity,
+        )
+    }
+
+    /// Like [`Map::time_left`], for those of these keys that expire. Thousands of them need several
+    /// reads, between which they can change.
+    pub fn times_left(&self) -> Operation<BTreeMap<String, Duration>> {
+        let ((map, prefix), connection) = (self.parts(), self.map.claimer.connection.clone());
+        Operation::start(async move {
+            let (mut all, mut first, check_time) =
+                (BTreeMap::new(), prefix.clone(), connection.timer());
+            loop {
+                let query = Query::TimesLeft { map: map.clone(), prefix: prefix.clone(), first };
+                let page: Vec<(Text, u64)> = connection.ask(query).await?;
+                let Some((last, _)) = page.last() else { return Ok(all) };
+                check_time()?;
+                first = format!("{}\0", &**last).into();
+                all.extend(
+                    page.iter().map(|(key, ms)| (key.to_string(), Duration::from_millis(*ms))),
+                );
+            }
+        })
+    }
+
     /// Returns the number of these keys. The node counts them, and sends none.
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> Operation<usize> {

@@ -12,22 +12,27 @@ use serde::de::DeserializeOwned;
 use super::attention::wait_for;
 use super::claimer::{Claimer, OwnedClaim};
 use super::error::{Error, Loss};
-use super::format::{self, Action, Effect, End, Query, Target, Text};
+use super::format::{self, Action, Effect, End, MAX_DELAYS, Outcome, Query, Target, Text};
+use super::listing::{JobState, ListedJob};
 use super::operation::Operation;
 use super::reply::millis;
 use super::value::{decode_value, encode_value};
 use super::writes;
+
+/// Five attempts outlast an outage of three minutes.
+const DEFAULT_DELAYS_MS: [u64; 5] = [0, 5_000, 30_000, 150_000, 300_000];
 
 /// A queue of jobs. Each job goes to one worker at a time, until a worker reports that it is
 /// [`done`](Job::done).
 ///
 /// If the worker fails or drops the job, the job returns, so it can be processed more than once. The
 /// first time, it returns to its place at once. After that, it returns to the end of the queue after
-/// a delay, which starts at 0.25 s and doubles up to a minute. So a bad job does not stop the others.
+/// a [delay](Queue::delays). So a bad job does not stop the others.
 pub struct Queue<J> {
     claimer: Claimer,
     pub(super) name: Text,
     max_attempts: Option<u32>,
+    delays_ms: Vec<u64>,
     job_type: PhantomData<fn(J) -> J>,
 }
 
@@ -35,12 +40,14 @@ pub struct Queue<J> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SetAsideJob {
-    /// The number for [`Queue::retry`] and [`Queue::discard`].
+    /// The id that its push has returned, for [`Queue::retry`] and [`Queue::discard`].
     pub id: u64,
     /// The number of its attempts.
     pub attempts: u32,
     /// Its value as JSON. A wrong type may be the reason why it has failed.
     pub json: String,
+    /// The last error that a worker has [reported](Job::fail).
+    pub error: Option<String>,
 }
 
 impl SetAsideJob {
@@ -56,7 +63,13 @@ impl SetAsideJob {
 
 impl<J> Queue<J> {
     pub(super) fn new(claimer: Claimer, name: Text) -> Queue<J> {
-        Queue { claimer, name, max_attempts: None, job_type: PhantomData }
+        Queue {
+            claimer,
+            name,
+            max_attempts: None,
+            delays_ms: DEFAULT_DELAYS_MS.into(),
+            job_type: PhantomData,
+        }
     }
 
     /// Returns a handle that limits the attempts of the jobs that it [takes](Queue::take). A job that
@@ -64,6 +77,37 @@ impl<J> Queue<J> {
     /// is no limit.
     pub fn attempts(&self, limit: u32) -> Queue<J> {
         Queue { max_attempts: Some(limit), ..self.clone() }
+    }
+
+    /// Returns a handle whose jobs wait for these times after their first, second and further attempts. The
+    /// last one repeats, and an empty list means no delays. By default, they are 0, 5, 30, 150 and 300 s.
+    /// It has no effect below feature level 4.
+    pub fn delays(&self, delays: impl IntoIterator<Item = Duration>) -> Queue<J> {
+        let mut delays_ms = Vec::from_iter(delays.into_iter().take(MAX_DELAYS + 1).map(millis));
+        delays_ms.resize(delays_ms.len().max(1), 0);
+        Queue { delays_ms, ..self.clone() }
+    }
+
+    /// Returns a page of up to 1,000 jobs whose ids are above `after`, by id. Start with 0, and continue with
+    /// the last id until a page is empty. Needs feature level 4.
+    pub fn jobs(&self, state: JobState, after: u64) -> Operation<Vec<ListedJob>> {
+        let Queue { claimer, name: queue, .. } = self.clone();
+        Operation::start(async move {
+            claimer.connection.ask(Query::Jobs { queue, state, after }).await
+        })
+    }
+
+    /// Removes a job in any state. Its worker loses it, but may have done it already. Returns `false` if the
+    /// queue has no such job. Needs feature level 4.
+    pub fn cancel(&self, id: u64) -> Operation<bool> {
+        let cancel = Action::Cancel { queue: self.name.clone(), id: Some(id) };
+        self.claimer.connection.write(&writes::CANCEL, Ok(cancel), |count: usize| count > 0)
+    }
+
+    /// [Cancels](Queue::cancel) all jobs, also those that were set aside, and returns their number.
+    pub fn clear(&self) -> Operation<usize> {
+        let cancel = Action::Cancel { queue: self.name.clone(), id: None };
+        self.claimer.connection.write(&writes::CLEAR, Ok(cancel), identity)
     }
 
     /// Returns the number of jobs that wait for a worker or for the end of a delay.
@@ -85,13 +129,12 @@ impl<J> Queue<J> {
                     return Ok(all);
                 }
                 check_time()?;
-                all.extend(page.into_iter().map(
-                    |format::Job { number, value, attempts, .. }| SetAsideJob {
-                        id: number,
-                        attempts,
-                        json: value.to_string(),
-                    },
-                ));
+                all.extend(page.into_iter().map(|job| SetAsideJob {
+                    id: job.id(),
+                    attempts: job.attempts,
+                    json: job.value.to_string(),
+                    error: job.error().map(|error| error.to_string()),
+                }));
             }
         })
     }
@@ -119,17 +162,21 @@ impl<J> Queue<J> {
 }
 
 impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
-    /// Appends a job.
-    pub fn push(&self, job: &J) -> Operation<()> {
+    /// Appends a job, and returns its id.
+    pub fn push(&self, job: &J) -> Operation<u64> {
         let push = encode_value(job, self.claimer.checks_values)
             .map(|job| Action::Push { queue: self.name.clone(), job });
-        self.claimer.connection.write(&writes::PUSH, push, drop::<u64>)
+        self.claimer.connection.write(&writes::PUSH, push, identity)
     }
 
     /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
-    /// the job.
-    pub fn push_after(&self, delay: Duration, job: &J) -> Operation<()> {
-        self.claimer.connection.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job))
+    /// the job. It returns the id, or 0 until a client has used feature level 4 after an upgrade.
+    pub fn push_after(&self, delay: Duration, job: &J) -> Operation<u64> {
+        let id = |outcome| match outcome {
+            Outcome::Committed { mut jobs, .. } => jobs.pop().unwrap_or(0),
+            _ => 0,
+        };
+        self.claimer.connection.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job), id)
     }
 
     /// Waits for the next job. Workers receive jobs in the order of their calls.
@@ -137,13 +184,17 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// For a job of another type, the call fails with [`Error::Value`], and the job returns like any
     /// job that is not done. So call it again.
     pub fn take(&self) -> Operation<Job<J>> {
-        let Queue { claimer, name, max_attempts, .. } = self.clone();
+        let Queue { claimer, name, max_attempts, delays_ms, .. } = self.clone();
         wait_for("take", &self.name, async move {
-            let target = Target::Job { queue: name.clone(), max_attempts };
+            let target = Target::Job { queue: name.clone(), max_attempts, delays_ms };
             let (claim, state) = claimer.acquire(target).await?;
-            let value =
-                decode_value(&state.job.unwrap_or_default(), || format!("a job in {name:?}"));
-            Ok(Job { claim, attempt: state.attempts.saturating_add(1), value: value? })
+            match decode_value(&state.job.unwrap_or_default(), || format!("a job in {name:?}")) {
+                Ok(value) => Ok(Job { claim, attempt: state.attempts.saturating_add(1), value }),
+                Err(error) => {
+                    drop(claim.fail(&error.to_string(), None));
+                    Err(error)
+                }
+            }
         })
     }
 }
@@ -192,6 +243,17 @@ impl<J> Job<J> {
         self.claim.release(End::Done)
     }
 
+    /// Returns the job after a failed attempt, like its drop. The job keeps the reason, up to
+    /// [`MAX_ERROR_BYTES`](super::MAX_ERROR_BYTES), and the nodes log it if they set the job aside.
+    pub fn fail(self, reason: impl fmt::Display) -> Operation<()> {
+        self.claim.fail(&reason.to_string(), None)
+    }
+
+    /// Like [`fail`](Job::fail), with this delay instead of that of its [queue](Queue::delays).
+    pub fn retry_after(self, delay: Duration, reason: impl fmt::Display) -> Operation<()> {
+        self.claim.fail(&reason.to_string(), Some(millis(delay)))
+    }
+
     /// Returns the job to its place without a failed attempt, for a worker that ends. The end of a node
     /// or a remote client does the same. After 16 such returns, further ones count as attempts, because
     /// the job may be what ends its workers.
@@ -210,7 +272,8 @@ impl<J> Deref for Job<J> {
 
 impl<J> Clone for Queue<J> {
     fn clone(&self) -> Queue<J> {
-        Queue { claimer: self.claimer.clone(), name: self.name.clone(), ..*self }
+        let (claimer, name) = (self.claimer.clone(), self.name.clone());
+        Queue { claimer, name, delays_ms: self.delays_ms.clone(), ..*self }
     }
 }
 

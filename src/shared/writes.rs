@@ -17,6 +17,11 @@ pub(super) const SET: WriteKind = unconditional("set");
 pub(super) const PUSH: WriteKind = unconditional("push");
 pub(super) const PUSH_AFTER: WriteKind = unconditional("push_after");
 pub(super) const DISCARD: WriteKind = unconditional("discard");
+pub(super) const CANCEL: WriteKind = unconditional("cancel");
+pub(super) const CLEAR: WriteKind = unconditional("clear");
+pub(super) const REMOVE_ALL: WriteKind = unconditional("remove_all");
+pub(super) const RENEW: WriteKind =
+    WriteKind { name: "renew", refusal: |it| if_false(it, &"the key does not exist") };
 pub(super) const COMPARE_AND_SET: WriteKind =
     WriteKind { name: "compare_and_set", refusal: other_version };
 pub(super) const COMPARE_AND_REMOVE: WriteKind =
@@ -51,6 +56,7 @@ fn failed_condition(reply: &Output) -> Option<String> {
         Outcome::Committed { .. } => None,
         Outcome::Lost { cause, .. } => Some(lost(cause.map_or(Loss::Outage, Loss::from))),
         Outcome::Conflict { .. } => Some("a conflict: a key has another version".to_string()),
+        Outcome::NotEmpty { .. } => Some("a conflict: a prefix has keys".to_string()),
     })
 }
 

@@ -43,11 +43,16 @@ impl Drop for LockedDir {
 impl OsFiles {
     /// Opens and locks the directory. Creates it if it does not exist.
     pub(crate) fn new(dir: &Path) -> Result<OsFiles, StorageError> {
-        create_dirs(dir).doing(|| format!("create the directory {}", dir.display()))?;
-        let dir_handle = open_dir(dir).doing(|| format!("open the directory {}", dir.display()))?;
+        let explain = |error| explain_owner(error, &dir.join(LOCK_FILE));
+        create_dirs(dir)
+            .map_err(explain)
+            .doing(|| format!("create the directory {}", dir.display()))?;
+        let dir_handle = open_dir(dir)
+            .map_err(explain)
+            .doing(|| format!("open the directory {}", dir.display()))?;
         let path = dir.join(LOCK_FILE);
         let opened = private_file().create(true).truncate(false).write(true).open(&path);
-        let lock = opened.doing(|| format!("open {}", path.display()))?;
+        let lock = opened.map_err(explain).doing(|| format!("open {}", path.display()))?;
         let try_lock = || {
             lock.try_lock().and_then(|()| lock_dir(&dir_handle)).map_err(|error| match error {
                 TryLockError::WouldBlock => {
@@ -86,6 +91,28 @@ impl OsFiles {
     fn path(&self, name: &str) -> PathBuf {
         self.0.path.join(name)
     }
+}
+
+/// Adds the owner and the remedy to a denied access, as after a restore by root. The cause is the last
+/// part of the path that this process can see.
+fn explain_owner(error: io::Error, path: &Path) -> io::Error {
+    #[cfg(unix)]
+    if error.kind() == ErrorKind::PermissionDenied
+        && let Some((path, found)) = path.ancestors().find_map(|it| Some((it, it.metadata().ok()?)))
+    {
+        let (owner, user) =
+            (std::os::unix::fs::MetadataExt::uid(&found), rustix::process::geteuid());
+        if owner != user.as_raw() {
+            let (path, user) = (path.display(), user.as_raw());
+            let text = format!(
+                "{error}. {path} belongs to the user {owner}, and this process runs as {user}; give it \
+                 its directory and all files in it with `chown -R {user} DIRECTORY`"
+            );
+            return io::Error::new(error.kind(), text);
+        }
+    }
+    let _ = path;
+    error
 }
 
 /// Locks the directory itself, if the system supports it. Otherwise a second process could start

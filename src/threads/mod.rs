@@ -8,6 +8,7 @@
 //!   files, so they must not import from `crate`.
 
 pub mod callback_guard;
+pub mod plain_mutex;
 pub mod program_log;
 pub mod spin_wait;
 #[cfg(all(test, feature = "tracing"))]

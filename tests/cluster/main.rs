@@ -36,6 +36,7 @@ mod remote_identity;
 mod remote_lifetime;
 mod remote_paths;
 mod remote_room;
+mod repairs;
 mod requests;
 mod restores;
 mod sealed;

@@ -183,7 +183,7 @@ fn a_job_returns_to_its_place_unless_it_is_done() {
     let cluster = builder(3, json!({ "tick_ms": 20 })).start();
     let queues = [member(&cluster, 0), member(&cluster, 1), remote(&cluster).lease(TIMEOUT)];
     let queues = queues.map(|shared| shared.queue::<u8>("jobs"));
-    (1..=3).for_each(|job| queues[2].push(&job).wait().unwrap());
+    (1..=3).for_each(|job| _ = queues[2].push(&job).wait().unwrap());
     let (first, second) = (queues[0].take().wait().unwrap(), queues[1].take().wait().unwrap());
     assert_eq!((*first, *second, queues[2].waiting().wait()), (1, 2, Ok(1)));
     drop(second);

@@ -188,8 +188,19 @@ fn probes_follow_the_health_and_slow_clients_block_none() {
     assert!(request(server, "HEAD /metrics").ends_with("\r\n\r\n"));
     assert_eq!(["POST /livez", "PUT /", "GET /"].map(|it| code_of(server, it)), [405, 405, 404]);
 
+    assert_eq!(code_of(server, "GET livez") / 100, 4);
+    site.run("push a\"b 1", 0);
+    let jobs = "\nkontiki_queue_jobs{queue=\"a\\\"b\",state=\"waiting\"} 1\n";
+    until("the job", || request(server, "GET /metrics").contains(jobs));
+    assert_contains(&request(server, "GET /metrics"), "\nkontiki_shared_bytes{node=\"a\"} 1412\n");
+    first.signal("HUP");
+    let mut idle = TcpStream::connect(server).expect("the server");
+    idle.set_read_timeout(Some(ms(2_500))).expect("a socket");
+    assert!(idle.read(&mut [0]).is_err(), "an idle connection gets no answer");
+    assert!(first.lines().iter().any(|line| line.contains("SIGHUP has no effect")));
+
     // These clients never finish their requests, but send often enough to stay connected.
-    let slow = Vec::from_iter((0..100).map(|_| TcpStream::connect(server).expect("the server")));
+    let slow = Vec::from_iter((0..400).map(|_| TcpStream::connect(server).expect("the server")));
     let drip = || {
         slow.iter().for_each(|mut stream| drop(stream.write_all(b"G")));
         std::thread::sleep(ms(100));

@@ -47,7 +47,7 @@ fn the_list_shows_each_kind_without_control_characters() {
     let listed = lines(&site, "list --json", 0);
     let queue = json!({
         "kind": "queue", "name": "q", "size": 2, "delayed": 1, "set_aside": 0, "lock_delay": null,
-        "owner_count": 0, "waiter_count": 0, "owners": [], "waiters": [],
+        "owner_count": 0, "waiter_count": 0, "owners": [], "waiters": [], "bytes": 261,
     });
     assert_eq!((listed.len(), &listed[2]), (4, &queue));
 }
@@ -119,7 +119,9 @@ fn jobs_that_were_set_aside_are_listed_retried_and_discarded() {
     assert!(site.run("set-aside q", 0).lines().all(|line| line.chars().count() <= 80));
     let jobs = lines(&site, "set-aside q --json", 0);
     let id = |number: usize| jobs[number]["id"].clone();
-    assert_eq!(jobs[0], json!({"id": id(0), "attempts": 1, "value": 1.5}));
+    let error = jobs[0]["error"].as_str().expect("a reason");
+    assert_contains(error, "expected u8");
+    assert_eq!(jobs[0], json!({"id": id(0), "attempts": 1, "value": 1.5, "error": error}));
 
     site.run("retry q", 2);
     let retried = lines(&site, &format!("retry q 0 {} --json", id(0)), 4);
@@ -171,4 +173,92 @@ fn at_least_keeps_the_lock_also_after_a_signal() {
     site.run("lock l --timeout 0.5 -- true", 124);
     site.run("break l --yes", 0);
     assert_eq!(holder.exit_code(), Some(0));
+}
+
+#[test]
+fn a_job_that_is_due_in_57_years_is_found_and_cancelled() {
+    let site = Site::new();
+    let id = site.run("push q 1 --after 1800000000", 0).trim().to_string();
+    (2..5).for_each(|job| _ = site.run(&format!("push q {job}"), 0));
+    let _job = SharedClient::new(&site.node).label("me").queue::<u8>("q").take().wait().unwrap();
+    let table = site.run("jobs q --limit 1", 0);
+    [&id, "due in 57years", "running at me", "--state waiting --after"]
+        .into_iter()
+        .for_each(|it| assert_contains(&table, it));
+    let first = &lines(&site, "jobs q --state waiting --json", 0)[0];
+    let rest = lines(&site, &format!("jobs q --state waiting --after {} --json", first["id"]), 0);
+    assert_eq!((rest.len(), &rest[0]["value"]), (1, &json!(4)));
+    [0, 4].into_iter().for_each(|code| _ = site.run(&format!("cancel q {id}"), code));
+    assert_contains(&site.run("clear q", 1), "--yes");
+    assert_eq!(site.run("clear q --yes", 0), "3\n");
+}
+
+#[test]
+fn texts_times_prefixes_and_the_ends_of_changes() {
+    let site = Site::new();
+    let version = site.run("put m a/1 --text x\"y --ttl 100", 0).trim().to_string();
+    assert_eq!(site.run("get m a/1 --raw", 0), "x\"y");
+    site.run("renew m a/1 --ttl 5000", 0);
+    site.run("renew m missing --ttl 1", 4);
+    for get in ["get m", "get m a/1"] {
+        let item = &lines(&site, get, 0)[0];
+        assert!(
+            item["ttl"].as_f64() > Some(4000.0) && item["version"].to_string() == version,
+            "{item}"
+        );
+    }
+    ["a/2", "b"].into_iter().for_each(|key| _ = site.run(&format!("put m {key} 1"), 0));
+    site.run("delete m a/1 --if-version 1", 4);
+    site.run("delete m --prefix=", 1);
+    let _watch = site.spawn_watch("m --mark-ends", "changes");
+    site.wait_lines("changes", 5);
+    assert_eq!(site.run("delete m --prefix a/", 0), "2\n");
+    let changes = site.wait_lines("changes", 8);
+    let ends = changes.lines().enumerate().filter(|(_, line)| line.contains(r#""end":true"#));
+    assert!(ends.map(|(at, _)| at).eq([4, 7]), "{changes}");
+}
+
+#[test]
+fn long_input_is_refused_for_its_length() {
+    let site = Site::new();
+    for (bytes, reason) in [(300_000, "has 300003 bytes"), (70 << 20, "more than 4194304 bytes")] {
+        let path = site.folder.path().join("value");
+        fs::write(&path, format!("[{}0]", "0,".repeat(bytes / 2))).unwrap();
+        let error =
+            crate::finish(site.command("put m k -").stdin(fs::File::open(path).unwrap()), 1);
+        assert_contains(&error, &format!("{reason}, and the limit is 262144"));
+    }
+}
+
+#[test]
+fn exports_are_imported_and_each_other_key_is_named() {
+    let site = Site::new();
+    let import = |map: &str, export: &[u8], code| {
+        fs::write(site.folder.path().join("export"), export).unwrap();
+        site.run(&format!("import {map} export"), code)
+    };
+    let values = |map: &str| {
+        let items = lines(&site, &format!("get {map}"), 0).into_iter();
+        Value::from_iter(items.map(|it| json!([it["key"], it["value"], it["ttl"].is_number()])))
+    };
+    site.run("put m a [1.5] --ttl 1000", 0);
+    site.run("put m b null", 0);
+    let utf16 = format!("\u{feff}{}", site.run("get m", 0).replace('\n', "\r\n"));
+    import("copy", &Vec::from_iter(utf16.encode_utf16().flat_map(u16::to_le_bytes)), 0);
+    assert_eq!(values("copy"), json!([["a", [1.5], true], ["b", null, false]]));
+
+    let consul = br#"[{"key": "a/", "flags": 0, "value": null}, {"key": "binary", "value": "/w=="},
+        {"key": "a/b", "flags": 0, "value": "WzFd"}]"#;
+    assert_contains(&import("consul", consul, 4), "\"binary\": the value is not UTF-8");
+    assert_eq!(values("consul"), json!([["a/", "", false], ["a/b", "[1]", false]]));
+    import("parsed --json-values", consul, 4);
+    assert_eq!(values("parsed"), json!([["a/b", [1], false]]));
+
+    let etcd =
+        br#"{"header": {"revision": 9}, "kvs": [{"key": "YQ==", "version": 1, "value": "eA=="},
+        {"key": "Yg==", "value": "eA==", "lease": 7587}, {"key": "Yw=="}], "count": 3}"#;
+    assert_contains(&import("etcd", etcd, 4), "\"b\": it has a lease");
+    assert_eq!(values("etcd"), json!([["a", "x", false], ["c", "", false]]));
+    assert_contains(&import("cut", &etcd[..120], 3), "stopped after 1 keys");
+    assert_contains(&import("none", b"key=value", 1), "line 1 column 1");
 }

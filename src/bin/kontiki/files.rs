@@ -2,9 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use kontiki::{Config, Export, Remote};
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::output::{Failure, Outcome, print};
 
@@ -12,7 +15,14 @@ pub fn backup(remote: &Remote, to: &Path) -> Outcome {
     // The bar is hidden unless standard error is a terminal.
     let style = ProgressStyle::with_template("{wide_bar} {bytes} of {total_bytes}, {eta} left");
     let bar = ProgressBar::new(0).with_style(style.expect("a valid template"));
+    // The download leaves nothing behind. The step after it would, so a signal lets it finish.
+    let may_end = Arc::new(AtomicBool::new(true));
+    for signal in [SIGTERM, SIGINT] {
+        signal_hook::flag::register_conditional_default(signal, Arc::clone(&may_end))
+            .map_err(|error| format!("cannot catch signals: {error}"))?;
+    }
     let result = remote.backup(to, |bytes, total| {
+        may_end.store(bytes < total, Ordering::SeqCst);
         bar.set_length(total);
         bar.set_position(bytes);
     });

@@ -5,15 +5,19 @@ use std::collections::HashSet;
 use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use kontiki::Codec;
+use kontiki::shared::MAX_VALUE_BYTES;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::json_text::{compact, fits_64_bits, fits_128_bits, tokens};
 use crate::output::{Outcome, warn};
 
-/// Maximum length of a value on standard input, in bytes. No config allows half as much.
-const MAX_INPUT_BYTES: u64 = 64 << 20;
+/// Maximum length of a request on standard input, in bytes. No config allows half as much.
+const MAX_REQUEST_INPUT: usize = 64 << 20;
+/// The same for a value or a job. It leaves room for white space.
+const MAX_VALUE_INPUT: usize = 16 * MAX_VALUE_BYTES;
 
 pub fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok();
@@ -37,27 +41,59 @@ pub fn confirm(risk: &str) -> Outcome {
 /// Parses a value for a map or a queue. Its integers can have 128 bits, because the nodes store it
 /// as text.
 pub fn parse_value(argument: &str) -> Result<Box<RawValue>, String> {
-    parse_exactly(&read(argument)?, fits_128_bits)
+    value_of(&read(argument, MAX_VALUE_INPUT, MAX_VALUE_BYTES)?)
+}
+
+/// Like `parse_value`, for an argument that is the text itself.
+pub fn parse_text(argument: &str) -> Result<Box<RawValue>, String> {
+    Ok(text_value(&read(argument, MAX_VALUE_BYTES, MAX_VALUE_BYTES)?))
+}
+
+pub fn text_value(text: &str) -> Box<RawValue> {
+    serde_json::value::to_raw_value(text).expect("each text has a JSON form")
+}
+
+pub fn value_of(json: &str) -> Result<Box<RawValue>, String> {
+    parse_exactly(json, fits_128_bits, MAX_VALUE_BYTES)
+}
+
+/// Removes a byte order mark, and converts UTF-16 if there is one.
+pub fn decoded(input: impl Read) -> impl Read {
+    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input)
 }
 
 /// Parses a command or a query. Its integers can have 64 bits, because a state machine may read it
 /// as a `Value`.
 pub fn parse_request(argument: &str) -> Result<Box<RawValue>, String> {
-    parse_exactly(&read(argument)?, fits_64_bits)
+    let json = read(argument, MAX_REQUEST_INPUT, MAX_REQUEST_INPUT / 2)?;
+    parse_exactly(&json, fits_64_bits, MAX_REQUEST_INPUT)
 }
 
-/// Returns the argument, or standard input for `-`.
-fn read(argument: &str) -> Result<String, String> {
-    match argument {
-        "-" => io::read_to_string(io::stdin().lock().take(MAX_INPUT_BYTES))
-            .map_err(|error| format!("cannot read the value from standard input: {error}")),
-        json => Ok(json.to_string()),
+/// Returns the argument, or for `-` standard input of up to `max_input` bytes.
+fn read(argument: &str, max_input: usize, limit: usize) -> Result<String, String> {
+    if argument != "-" {
+        return Ok(argument.to_string());
     }
+    let (mut bytes, failed) = (Vec::new(), "cannot read the value from standard input");
+    let read = decoded(io::stdin().lock()).take(max_input as u64 + 1).read_to_end(&mut bytes);
+    if read.map_err(|error| format!("{failed}: {error}"))? > max_input {
+        return Err(format!("the value has more than {max_input} bytes, and the limit is {limit}"));
+    }
+    String::from_utf8(bytes).map_err(|error| format!("{failed}, because it is not UTF-8: {error}"))
 }
 
-fn parse_exactly(json: &str, is_kept_integer: fn(&str) -> bool) -> Result<Box<RawValue>, String> {
-    let json: Box<RawValue> = serde_json::from_str(json)
+fn parse_exactly(
+    json: &str,
+    is_kept_integer: fn(&str) -> bool,
+    limit: usize,
+) -> Result<Box<RawValue>, String> {
+    let json: &RawValue = serde_json::from_str(json)
         .map_err(|error| format!("the value is not JSON: {error}; write a text as '\"text\"'"))?;
+    let json = RawValue::from_string(compact(json)).expect("the JSON is valid");
+    // The further checks need many times the memory.
+    if json.get().len() > limit {
+        return Err(format!("the value has {} bytes, and the limit is {limit}", json.get().len()));
+    }
     // A `RawValue` has only valid syntax. The codec also checks the depth, the range of numbers,
     // and the content of strings.
     json.encode().map_err(|error| match error.to_string() {
@@ -67,7 +103,7 @@ fn parse_exactly(json: &str, is_kept_integer: fn(&str) -> bool) -> Result<Box<Ra
         text => text,
     })?;
     check_keys_and_numbers(&json, is_kept_integer)?;
-    Ok(RawValue::from_string(compact(&json)).expect("the JSON is valid"))
+    Ok(json)
 }
 
 /// Refuses repeated keys and further digits, which a reader would drop.

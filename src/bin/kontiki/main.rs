@@ -1,8 +1,10 @@
 //! The program `kontiki`, with which operators set up, run, watch, change and back up a cluster, and
 //! use its shared structures. It uses only the public API of the library.
 
+mod exports;
 mod files;
 mod http;
+mod import;
 mod input;
 mod json_text;
 mod lock;
@@ -43,7 +45,8 @@ The command lock has its own exit codes.";
 const WATCH_LINES: &str = r#"Lines:
   {"key":"a","value":1,"version":7}  the key was set
   {"key":"a","removed":true}         the key was removed, or has expired
-  {"reset":true}                     forget all keys: the existing ones follow"#;
+  {"reset":true}                     forget all keys: the existing ones follow
+  {"end":true,"version":9}           with --mark-ends: the lines so far show the map at this version"#;
 
 /// Sets up, runs, watches, changes and backs up a Kontiki cluster.
 #[derive(Parser)]
@@ -73,7 +76,7 @@ enum Command {
     /// Run a node with the maps, counters, queues and locks, until SIGTERM or Ctrl-C
     #[command(after_help = serve::HELP)]
     Serve(serve::Options),
-    /// Show all nodes. Exits with 4 unless all members are ready
+    /// Show all nodes. Exits with 4 unless all members are ready, and the structures have room
     Status {
         /// Repeat this every second
         #[arg(long)]
@@ -140,7 +143,16 @@ enum Command {
     /// List the maps, counters, queues and locks that are in use
     List(Format),
     /// Print a key of a map, or several, as lines of JSON. Exits with 4 if the key is missing
-    Get(maps::Keys),
+    #[command(
+        after_help = "A key that expires has the field ttl, with the seconds that it has left."
+    )]
+    Get {
+        #[command(flatten)]
+        keys: maps::Keys,
+        /// Print only the value, and a text without quotation marks
+        #[arg(long, requires = "key")]
+        raw: bool,
+    },
     /// Set a key of a map, and print its version
     Put {
         map: String,
@@ -148,6 +160,9 @@ enum Command {
         /// The value as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
+        /// The value is a text, which needs no quotation marks
+        #[arg(long)]
+        text: bool,
         /// Remove the key after this time, unless it is written again
         #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: Option<Duration>,
@@ -155,8 +170,19 @@ enum Command {
         #[arg(long, value_name = "VERSION")]
         if_version: Option<u64>,
     },
-    /// Remove a key from a map. Exits with 4 if the key is missing
-    Delete { map: String, key: String },
+    /// Start a new time to live for a key, without waking its watchers. Exits with 4 if it is missing
+    Renew {
+        map: String,
+        key: String,
+        /// Remove the key after this time
+        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+        ttl: Duration,
+    },
+    /// Remove a key or a prefix from a map. Exits with 4 if the key is missing
+    Delete(maps::Delete),
+    /// Load an export of Kontiki, Consul or etcd into a map. Exits with 4 if a key cannot be stored
+    #[command(after_help = import::HELP)]
+    Import(import::Options),
     /// Print a map or some of its keys, and then each change, as lines of JSON
     #[command(after_help = WATCH_LINES)]
     Watch {
@@ -165,8 +191,11 @@ enum Command {
         /// Print only the changes after this version, if the cluster still knows them
         #[arg(long, value_name = "VERSION", default_value_t = 0)]
         since: u64,
+        /// Print a line after each whole change, so that a script never uses half of a transaction
+        #[arg(long)]
+        mark_ends: bool,
     },
-    /// Append a job to a queue
+    /// Append a job to a queue, and print its id
     Push {
         queue: String,
         /// The job as JSON, or - to read it from standard input
@@ -177,6 +206,17 @@ enum Command {
         after: Option<Duration>,
         #[command(flatten)]
         format: Format,
+    },
+    /// List the running, waiting and delayed jobs of a queue
+    Jobs(queues::Listing),
+    /// Remove a job in any state. Exits with 4 if it is missing
+    Cancel { queue: String, id: u64 },
+    /// Remove all jobs of a queue, and print their number
+    Clear {
+        queue: String,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
     },
     /// List the jobs of a queue that were set aside after their last attempt
     SetAside {
@@ -268,18 +308,25 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Owner { lock, format } => owners::show(&session()?, &lock, format),
         Command::Break(options) => owners::break_lock(&session()?, &options),
         Command::List(format) => structures::list(&session()?, format),
-        Command::Get(keys) => maps::get(&session()?, &keys),
-        Command::Put { map, key, json, ttl, if_version } => {
+        Command::Get { keys, raw } => maps::get(&session()?, &keys, raw),
+        Command::Put { map, key, json, text, ttl, if_version } => {
             // The timeout starts after standard input has ended.
-            let value = input::parse_value(&json)?;
+            let value = if text { input::parse_text(&json) } else { input::parse_value(&json) }?;
             maps::put(&session()?, &map, &key, value, ttl, if_version)
         }
-        Command::Delete { map, key } => maps::delete(&session()?, &map, &key),
-        Command::Watch { keys, since } => maps::watch(&session()?, &keys, since),
+        Command::Renew { map, key, ttl } => maps::renew(&session()?, &map, &key, ttl),
+        Command::Delete(options) => maps::delete(&session()?, &options),
+        Command::Import(options) => import::run(&session()?, &options),
+        Command::Watch { keys, since, mark_ends } => {
+            maps::watch(&session()?, &keys, since, mark_ends)
+        }
         Command::Push { queue, json, after, format } => {
             let job = input::parse_value(&json)?;
             queues::push(&session()?, &queue, job, after, format)
         }
+        Command::Jobs(options) => queues::list(&session()?, &options),
+        Command::Cancel { queue, id } => queues::cancel(&session()?, &queue, id),
+        Command::Clear { queue, yes } => queues::clear(&session()?, &queue, yes),
         Command::SetAside { queue, format } => queues::list_set_aside(&session()?, &queue, format),
         Command::Retry(jobs) => queues::retry(&session()?, &jobs),
         Command::Discard { jobs, yes } => queues::discard(&session()?, &jobs, yes),

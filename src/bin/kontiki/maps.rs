@@ -1,7 +1,6 @@
 //! Reads, writes and watches the maps of `kontiki::shared`.
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, IsTerminal};
 use std::thread;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use kontiki::shared::{Changes, Error, Operation, SharedClient, Versioned};
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use crate::input::confirm;
 use crate::json_text::compact;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
@@ -18,6 +18,9 @@ use crate::structures::{check_state_machine, open};
 
 /// Pause of `watch` after a request has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The feature level from which the cluster reports times to live.
+const LEVEL_OF_TIMES: u32 = 4;
 
 /// Selects keys of a map.
 #[derive(Args)]
@@ -47,25 +50,61 @@ impl Keys {
     }
 }
 
-fn item_line(key: &str, item: &Versioned<Box<RawValue>>) -> String {
+#[derive(Args)]
+pub struct Delete {
+    map: String,
+    #[arg(required_unless_present = "prefix")]
+    key: Option<String>,
+    /// Remove all keys that start with this text in one command, and print their number
+    #[arg(long, conflicts_with = "key", allow_hyphen_values = true)]
+    prefix: Option<String>,
+    /// Exit with 4 unless the key has this version
+    #[arg(long, value_name = "VERSION", conflicts_with = "prefix")]
+    if_version: Option<u64>,
+    /// Do not ask, even if the prefix is empty
+    #[arg(short, long)]
+    yes: bool,
+}
+
+fn item_line(key: &str, item: &Versioned<Box<RawValue>>, ttl: Option<&Duration>) -> String {
     let (key, value) = (json!(key), compact(&item.value));
-    format!(r#"{{"key":{key},"value":{value},"version":{}}}"#, item.version)
+    let ttl = ttl.map_or(String::new(), |ttl| format!(r#","ttl":{}"#, ttl.as_secs_f64()));
+    format!(r#"{{"key":{key},"value":{value},"version":{}{ttl}}}"#, item.version)
 }
 
 fn missing(key: &str) -> Failure {
     Failure::ProblemFound(format!("the key {key:?} does not exist"))
 }
 
-pub fn get(session: &Session, keys: &Keys) -> Outcome {
+pub fn get(session: &Session, keys: &Keys, is_raw: bool) -> Outcome {
     let shared = open(session)?;
-    let items = match &keys.key {
-        None => keys.changes_since(&shared, 0).wait()?.changed,
-        Some(key) => {
-            let item = shared.map(&keys.map).get(key).wait()?.ok_or_else(|| missing(key))?;
-            BTreeMap::from([(key.clone(), item)])
-        }
+    let map = shared.map::<Box<RawValue>>(&keys.map);
+    let has_times = !is_raw && session.remote.feature_level() >= LEVEL_OF_TIMES;
+    let Some(key) = &keys.key else {
+        // In the other order, a key that expires in between would seem to have no end.
+        let times =
+            has_times.then(|| map.prefix(keys.prefix.as_deref().unwrap_or("")).times_left().wait());
+        let times = times.transpose()?.unwrap_or_default();
+        let items = keys.changes_since(&shared, 0).wait()?.changed;
+        let lines =
+            items.iter().map(|(key, it)| output::clean(item_line(key, it, times.get(key))) + "\n");
+        return output::write(String::from_iter(lines).as_bytes());
     };
-    items.iter().try_for_each(|(key, item)| print(item_line(key, item)))
+    let (ttl, item) = (has_times.then(|| map.time_left(key)), map.get(key));
+    let item = item.wait()?.ok_or_else(|| missing(key))?;
+    if !is_raw {
+        return print(item_line(key, &item, ttl.map_or(Ok(None), Operation::wait)?.as_ref()));
+    }
+    let text = serde_json::from_str(item.value.get()).unwrap_or_else(|_| compact(&item.value));
+    match io::stdout().is_terminal() {
+        true => text.lines().try_for_each(print),
+        false => output::write(text.as_bytes()),
+    }
+}
+
+pub fn renew(session: &Session, map: &str, key: &str, ttl: Duration) -> Outcome {
+    let exists = open(session)?.map::<()>(map).renew(key, ttl).wait()?;
+    if exists { Ok(()) } else { Err(missing(key)) }
 }
 
 pub fn put(
@@ -81,20 +120,36 @@ pub fn put(
     let Some(expected) = if_version else { return print(map.put(key, &value).wait()?) };
     match map.compare_and_set(key, Some(expected).filter(|it| *it > 0), &value).wait()? {
         Some(version) => print(version),
-        None => Err(Failure::ProblemFound(match expected {
-            0 => format!("the key {key:?} already exists; nothing has changed"),
-            _ => format!("the key {key:?} does not have version {expected}; nothing has changed"),
-        })),
+        None if expected > 0 => Err(other_version(key, expected)),
+        None => Err(Failure::ProblemFound(format!(
+            "the key {key:?} already exists; nothing has changed"
+        ))),
     }
 }
 
-pub fn delete(session: &Session, map: &str, key: &str) -> Outcome {
-    let has_existed = open(session)?.map::<Box<RawValue>>(map).remove(key).wait()?;
-    if has_existed { Ok(()) } else { Err(missing(key)) }
+pub fn delete(session: &Session, options: &Delete) -> Outcome {
+    let Delete { map: name, key, prefix, if_version, yes } = options;
+    // A variable that is not set gives an empty prefix.
+    if prefix.as_deref() == Some("") && !yes {
+        confirm(&format!("this removes all keys of the map {name:?}"))?;
+    }
+    let map = open(session)?.map::<()>(name);
+    match (key, if_version) {
+        (None, _) => print(map.prefix(prefix.as_deref().unwrap_or("")).remove_all().wait()?),
+        (Some(key), None) => map.remove(key).wait()?.then_some(()).ok_or_else(|| missing(key)),
+        (Some(key), Some(version)) if map.compare_and_remove(key, *version).wait()? => Ok(()),
+        (Some(key), Some(version)) => Err(other_version(key, *version)),
+    }
+}
+
+fn other_version(key: &str, version: u64) -> Failure {
+    Failure::ProblemFound(format!(
+        "the key {key:?} does not have version {version}; nothing has changed"
+    ))
 }
 
 /// Prints changes until standard output is closed. It continues after an outage.
-pub fn watch(session: &Session, keys: &Keys, mut version: u64) -> Outcome {
+pub fn watch(session: &Session, keys: &Keys, mut version: u64, marks_ends: bool) -> Outcome {
     let shared = SharedClient::remote(&session.remote);
     check_state_machine(&shared)?;
     #[cfg(unix)]
@@ -104,7 +159,7 @@ pub fn watch(session: &Session, keys: &Keys, mut version: u64) -> Outcome {
         match keys.changes_since(&shared, version).wait() {
             Ok(changes) => {
                 (version, is_in_outage) = (changes.version, false);
-                match output::try_write(change_lines(&changes).as_bytes()) {
+                match output::try_write(change_lines(&changes, marks_ends).as_bytes()) {
                     Ok(()) => {}
                     Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
                     Err(error) => return Err(format!("cannot print a change: {error}").into()),
@@ -125,14 +180,21 @@ pub fn watch(session: &Session, keys: &Keys, mut version: u64) -> Outcome {
 
 /// Removals come first, and then the values in the order of their versions. So a reader that
 /// continues with `--since` and the last version that it has read misses nothing.
-fn change_lines(changes: &Changes<Box<RawValue>>) -> String {
+fn change_lines(changes: &Changes<Box<RawValue>>, marks_ends: bool) -> String {
     let reset = changes.is_complete.then(|| json!({"reset": true}).to_string());
     let removed =
         changes.removed.iter().map(|key| json!({"key": key, "removed": true}).to_string());
     let mut changed = Vec::from_iter(&changes.changed);
     changed.sort_by_key(|(_, item)| item.version);
-    let changed = changed.into_iter().map(|(key, item)| item_line(key, item));
-    reset.into_iter().chain(removed).chain(changed).map(|line| output::clean(line) + "\n").collect()
+    let changed = changed.into_iter().map(|(key, item)| item_line(key, item, None));
+    let end = marks_ends.then(|| json!({"end": true, "version": changes.version}).to_string());
+    reset
+        .into_iter()
+        .chain(removed)
+        .chain(changed)
+        .chain(end)
+        .map(|line| output::clean(line) + "\n")
+        .collect()
 }
 
 /// Without this, `kontiki watch MAP | head -1` would run until the next change.

@@ -99,13 +99,13 @@ impl Format {
 
 /// Escapes control characters, and those that change the direction of the text. JSON stays valid.
 pub fn clean(text: impl Display) -> String {
-    let escape = |character: char| match character {
-        '\0'..' ' | '\x7f'..'\u{a0}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
-            format!("\\u{:04x}", u32::from(character))
-        }
-        _ => character.to_string(),
-    };
-    text.to_string().chars().map(escape).collect()
+    let is_unsafe = |character| matches!(character, '\0'..' ' | '\x7f'..'\u{a0}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let (text, mut cleaned, mut start) = (text.to_string(), String::new(), 0);
+    for (at, character) in text.char_indices().filter(|(_, it)| is_unsafe(*it)) {
+        cleaned.extend([&text[start..at], &format!("\\u{:04x}", u32::from(character))]);
+        start = at + character.len_utf8();
+    }
+    if start == 0 { text } else { cleaned + &text[start..] }
 }
 
 /// Prints one line.

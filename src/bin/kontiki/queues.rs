@@ -1,16 +1,16 @@
-//! Pushes jobs, and handles those that were set aside.
+//! Pushes, lists and removes jobs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use clap::Args;
-use kontiki::shared::{Operation, Queue, SetAsideJob};
+use clap::{Args, ValueEnum};
+use kontiki::shared::{JobState, ListedJob, Operation, Queue, SetAsideJob};
 use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::input::confirm;
 use crate::json_text::compact_stored;
-use crate::output::{Failure, Format, Outcome, print, print_table};
+use crate::output::{self, Failure, Format, Outcome, print, warn};
 use crate::requests::Session;
 use crate::structures::open;
 
@@ -31,6 +31,29 @@ pub struct Jobs {
     format: Format,
 }
 
+#[derive(Clone, Copy, ValueEnum)]
+enum State {
+    Running,
+    Waiting,
+    Delayed,
+}
+
+#[derive(Args)]
+pub struct Listing {
+    queue: String,
+    /// Only the jobs in this state
+    #[arg(long)]
+    state: Option<State>,
+    /// Only the jobs with higher ids, for the next page
+    #[arg(long, value_name = "ID", default_value_t = 0)]
+    after: u64,
+    /// The number of jobs in each state
+    #[arg(long, default_value_t = 100)]
+    limit: usize,
+    #[command(flatten)]
+    format: Format,
+}
+
 pub fn push(
     session: &Session,
     name: &str,
@@ -39,26 +62,115 @@ pub fn push(
     format: Format,
 ) -> Outcome {
     let queue = open(session)?.queue(name);
-    delay.map_or_else(|| queue.push(&job), |delay| queue.push_after(delay, &job)).wait()?;
-    if format.is_json { print(json!({"queue": name, "pushed": true})) } else { Ok(()) }
+    let id =
+        delay.map_or_else(|| queue.push(&job), |delay| queue.push_after(delay, &job)).wait()?;
+    format.print(id, json!({"queue": name, "pushed": true, "id": id}))
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(MAX_SHOWN_CHARACTERS) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_string(),
+    }
+}
+
+/// Prints a table, with the error of each job below its row.
+fn print_jobs(
+    header: &[&str],
+    jobs: impl Iterator<Item = (Vec<String>, Option<String>)>,
+) -> Outcome {
+    let header = (Vec::from_iter(header.iter().map(|it| it.to_string())), None);
+    let (rows, errors): (Vec<_>, Vec<_>) = [header].into_iter().chain(jobs).unzip();
+    let (table, width) = (output::table(&rows), output::width().saturating_sub(2));
+    let lines = table.lines().zip(errors).map(|(row, error)| match error {
+        Some(error) => format!("{row}\n  {}", output::wrap(&format!("error: {error}"), width)),
+        None => format!("{row}\n"),
+    });
+    output::write(String::from_iter(lines).as_bytes())
+}
+
+/// Prints an object with these fields and the value of a job, which stays text.
+fn print_job(fields: serde_json::Value, json: &str) -> Outcome {
+    let fields = fields.to_string();
+    print(format!(r#"{},"value":{}}}"#, &fields[..fields.len() - 1], compact_stored(json)))
+}
+
+pub fn list(session: &Session, options: &Listing) -> Outcome {
+    let (queue, mut all) = (open(session)?.queue::<()>(&options.queue), Vec::new());
+    for state in options.state.as_ref().map_or(State::value_variants(), std::slice::from_ref) {
+        let (state, name) = match state {
+            State::Running => (JobState::Running, "running"),
+            State::Waiting => (JobState::Waiting, "waiting"),
+            State::Delayed => (JobState::Delayed, "delayed"),
+        };
+        let mut jobs = Vec::<ListedJob>::new();
+        while jobs.len() <= options.limit
+            && let page = queue.jobs(state, jobs.last().map_or(options.after, |it| it.id)).wait()?
+            && !page.is_empty()
+        {
+            jobs.extend(page);
+        }
+        if jobs.len() > options.limit {
+            jobs.truncate(options.limit);
+            let last = jobs.last().map_or(options.after, |job| job.id);
+            warn(format!("there are further jobs: pass --state {name} --after {last}"));
+        }
+        all.extend(jobs.into_iter().map(|job| (name, job)));
+    }
+    if options.format.is_json {
+        return all.iter().try_for_each(|(state, job @ ListedJob { id, attempts, error, worker, .. })| {
+            let due_in = job.due_in().map(|time| time.as_secs_f64());
+            let fields = json!({
+                "id": id, "state": state, "attempts": attempts, "error": error, "worker": worker,
+                "due_in": due_in,
+            });
+            print_job(fields, &job.json)
+        });
+    }
+    let row = |(state, job): &(&str, ListedJob)| {
+        let due_in =
+            job.due_in().map(|it| humantime::format_duration(Duration::from_secs(it.as_secs())));
+        let state = match (due_in, &job.worker) {
+            (Some(time), _) => format!("due in {time}"),
+            (None, Some(worker)) => format!("running at {worker}"),
+            (None, None) => state.to_string(),
+        };
+        (
+            vec![job.id.to_string(), state, job.attempts.to_string(), shortened(&job.json)],
+            job.error.clone(),
+        )
+    };
+    print_jobs(&["ID", "STATE", "ATTEMPTS", "JOB"], all.iter().map(row))
 }
 
 pub fn list_set_aside(session: &Session, name: &str, format: Format) -> Outcome {
     let jobs = open(session)?.queue::<Box<RawValue>>(name).set_aside().wait()?;
     if format.is_json {
-        return jobs.iter().try_for_each(|SetAsideJob { id, attempts, json, .. }| {
-            let value = compact_stored(json);
-            print(format!(r#"{{"attempts":{attempts},"id":{id},"value":{value}}}"#))
+        return jobs.iter().try_for_each(|SetAsideJob { id, attempts, json, error, .. }| {
+            print_job(json!({"attempts": attempts, "id": id, "error": error}), json)
         });
     }
     let row = |job: &SetAsideJob| {
-        let text = match job.json.char_indices().nth(MAX_SHOWN_CHARACTERS) {
-            Some((end, _)) => format!("{}...", &job.json[..end]),
-            None => job.json.clone(),
-        };
-        [job.id.to_string(), job.attempts.to_string(), text]
+        (
+            vec![job.id.to_string(), job.attempts.to_string(), shortened(&job.json)],
+            job.error.clone(),
+        )
     };
-    print_table(["ID", "ATTEMPTS", "JOB"], jobs.iter().map(row))
+    print_jobs(&["ID", "ATTEMPTS", "JOB"], jobs.iter().map(row))
+}
+
+pub fn cancel(session: &Session, name: &str, id: u64) -> Outcome {
+    match open(session)?.queue::<()>(name).cancel(id).wait()? {
+        true => Ok(()),
+        false => Err(Failure::ProblemFound(format!("the queue {name:?} has no job {id}"))),
+    }
+}
+
+pub fn clear(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
+    if !is_confirmed {
+        confirm(&format!("this removes all jobs from the queue {name:?} for good"))?;
+    }
+    print(open(session)?.queue::<()>(name).clear().wait()?)
 }
 
 pub fn retry(session: &Session, jobs: &Jobs) -> Outcome {

@@ -18,6 +18,7 @@ use crate::output::{self, Failure, Outcome};
 pub const HELP: &str = "\
 The log goes to standard error. RUST_LOG=warn shortens it.
 After SIGTERM or Ctrl-C, the node hands over the leadership, and the exit code is 0.
+SIGHUP is only logged, because the config is read once.
 If the node cannot start or fails, the exit code is 1.";
 
 /// Interval at which the program checks its signals and its nodes.
@@ -59,11 +60,9 @@ pub fn is_on_this_host(config: &Config) -> bool {
 
 pub fn run(path: &Path, options: &Options) -> Outcome {
     // A second signal has no further effect, because `timeout` and `sudo` can deliver one twice.
-    let has_signal = Arc::new(AtomicBool::new(false));
-    for signal in [SIGTERM, SIGINT] {
-        signal_hook::flag::register(signal, Arc::clone(&has_signal))
-            .map_err(|error| format!("cannot catch signals: {error}"))?;
-    }
+    let has_signal = catch(&[SIGTERM, SIGINT])?;
+    #[cfg(unix)]
+    let has_hangup = catch(&[signal_hook::consts::SIGHUP])?;
     let (config, names) = configure(path, options)?;
     let nodes = names.iter().map(|name| RaftNode::new(&config, name));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
@@ -79,11 +78,25 @@ pub fn run(path: &Path, options: &Options) -> Outcome {
     }
     while !has_signal.load(Ordering::Relaxed) && check(&nodes).is_ok() {
         thread::sleep(CHECK_INTERVAL);
+        #[cfg(unix)]
+        if has_hangup.swap(false, Ordering::Relaxed) {
+            log::warn!("SIGHUP has no effect: restart the program to read its config again");
+        }
     }
     let outcome = check(&nodes);
     output::log("stopping");
     nodes.iter().for_each(RaftNode::stop);
     outcome.and_then(|()| check(&nodes))
+}
+
+/// Returns a flag that these signals set.
+fn catch(signals: &[i32]) -> Result<Arc<AtomicBool>, String> {
+    let flag = Arc::default();
+    for signal in signals {
+        signal_hook::flag::register(*signal, Arc::clone(&flag))
+            .map_err(|error| format!("cannot catch signals: {error}"))?;
+    }
+    Ok(flag)
 }
 
 /// Returns the config, and the names of the nodes that this process runs.

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use kontiki::shared::MAX_STATE_BYTES;
 use kontiki::{Remote, RequestError, Role, Status};
 use serde_json::{Value, json};
 
@@ -16,6 +17,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+/// The percentages of the limit of the shared structures from which `status` warns, and fails.
+const FULL_PERCENT: (u64, u64) = (80, 95);
 const COLUMNS: [&str; 8] =
     ["NODE", "ADDRESS", "MEMBER", "ROLE", "TERM", "COMMIT", "APPLIED", "HEALTH"];
 /// The least important one comes first.
@@ -75,7 +78,10 @@ pub fn show(session: &Session, is_watching: bool, is_json: bool) -> Outcome {
         if !is_watching {
             output::write(text.as_bytes())?;
             newest(&statuses)?;
-            return check(&statuses, Condition::Ready, None).map_err(Failure::ProblemFound);
+            let room = nearly_full(&statuses, FULL_PERCENT.1).map_or(Ok(()), Err);
+            return check(&statuses, Condition::Ready, None)
+                .and(room)
+                .map_err(Failure::ProblemFound);
         }
         let clear = if !is_json && io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         if output::try_write(format!("{clear}{text}").as_bytes()).is_err() {
@@ -146,8 +152,21 @@ fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
             names.join(", ")
         ));
     }
+    notes.extend(nearly_full(statuses, FULL_PERCENT.0));
     notes.push(summary(statuses));
     fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
+}
+
+/// Returns a warning if the shared structures use this percentage of their limit.
+fn nearly_full(statuses: &Statuses, least_percent: u64) -> Option<String> {
+    let percent = newest(statuses).ok()?.shared_bytes()? / (MAX_STATE_BYTES as u64 / 100);
+    (percent >= least_percent).then(|| {
+        format!(
+            "The shared structures use {percent} % of their {} MiB, after which writes fail. \
+             `kontiki list` shows their sizes",
+            MAX_STATE_BYTES >> 20
+        )
+    })
 }
 
 /// Omits optional columns while the table is wider than this.

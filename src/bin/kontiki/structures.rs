@@ -39,7 +39,10 @@ pub fn list(session: &Session, format: Format) -> Outcome {
     if format.is_json {
         return structures.iter().try_for_each(|structure| print(json!(structure)));
     }
-    let row = |it: &Structure| [it.kind.as_str().to_string(), it.name.clone(), describe(it)];
+    let row = |it: &Structure| {
+        let size = (it.bytes >= 1 << 20).then(|| format!(", {} MiB", it.bytes >> 20));
+        [it.kind.as_str().to_string(), it.name.clone(), describe(it) + &size.unwrap_or_default()]
+    };
     print_table(["KIND", "NAME", "STATE"], structures.iter().map(row))
 }
 

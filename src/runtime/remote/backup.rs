@@ -36,8 +36,7 @@ struct TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        self.lock = None;
-        let _ = fs::remove_dir_all(&self.path);
+        self.remove();
     }
 }
 
@@ -58,10 +57,14 @@ impl Download {
             return Err(Error::config(to.display().to_string(), "already exists", remedy));
         }
         let path = temporary_path(to, "download");
-        let dir = TemporaryDir { lock: Some(create_empty(&path)?), path };
+        let mut dir = TemporaryDir { lock: Some(create_empty(&path)?), path };
         let mut options = File::options();
         let file = options.read(true).write(true).create_new(true).open(dir.path.join("snapshot"));
         let file = file.map_err(|source| dir.error(source))?;
+        // The open file needs no name, so even a kill leaves nothing behind.
+        if cfg!(unix) {
+            dir.remove();
+        }
         Ok(Download { file, checksum: crc32fast::Hasher::new(), length: 0, to: to.into(), dir })
     }
 
@@ -95,6 +98,12 @@ impl Download {
 }
 
 impl TemporaryDir {
+    fn remove(&mut self) {
+        if self.lock.take().is_some() {
+            let _ = fs::remove_dir_all(&self.path);
+        }
+    }
+
     fn error(&self, source: io::Error) -> Error {
         Error::Io { doing: format!("store the snapshot in {}", self.path.display()), source }
     }

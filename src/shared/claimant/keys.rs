@@ -19,6 +19,10 @@ impl Keys {
         self.0.remove(&(map.clone(), key.clone()));
     }
 
+    pub fn forget_prefix(&mut self, map: &Text, prefix: &str) {
+        self.0.retain(|(name, key), _| name != map || !key.starts_with(prefix));
+    }
+
     pub fn on_started(&mut self, key: (Text, Text), id: ClaimId) {
         if self.0.len() >= 2 * MAX_CLAIMS {
             self.0.retain(|_, claim| claim.is_ok());

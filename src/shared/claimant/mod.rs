@@ -196,6 +196,10 @@ impl Claimant {
         self.holdings.keys.forget(map, key);
     }
 
+    pub fn forget_prefix(&mut self, map: &Text, prefix: &str) {
+        self.holdings.keys.forget_prefix(map, prefix);
+    }
+
     /// Ends all waits and claims, because the client ends. Returns whether the program was relying on
     /// a claim. `release_all` follows.
     pub fn lose_all(&mut self, facts: &Facts) -> bool {

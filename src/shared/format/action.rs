@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ClaimId, MAX_LABEL_BYTES, MAX_NAME_BYTES, MAX_STEPS, MAX_VALUE_BYTES, Text};
+use super::{MAX_DELAYS, MAX_ERROR_BYTES};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -12,7 +13,7 @@ pub enum Action {
     Write { map: Text, key: Text, value: Option<Text>, expected: Option<u64>, ttl_ms: Option<u64> },
     /// Replies with the sum.
     Add { counter: Text, amount: i64 },
-    /// Replies with the number of the job.
+    /// Replies with the id of the job.
     Push { queue: Text, job: Text },
     /// Replies with the number of the member's session, which lasts until its next liveness change.
     /// The locks that the session owns at its end get this delay.
@@ -28,12 +29,27 @@ pub enum Action {
     /// Ends the claim of the owner with this token. Without `has_delay`, also ends a delay with this
     /// token. Replies whether it has ended either.
     Break { lock: Text, token: u64, has_delay: bool },
-    /// Applies all effects, or none. Replies with the `Outcome`.
-    Transaction { claims: Vec<HeldClaim>, versions: Vec<ExpectedVersion>, effects: Vec<Effect> },
+    /// Applies all effects, or none. Replies with the `Outcome`. Each pair in `empty` is a map, and a prefix
+    /// that must have no keys.
+    Transaction {
+        claims: Vec<HeldClaim>,
+        versions: Vec<ExpectedVersion>,
+        effects: Vec<Effect>,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        empty: Vec<(Text, Text)>,
+    },
     /// Appends a job that was set aside to its queue. Replies whether it existed.
     Retry { queue: Text, number: u64 },
     /// Removes a job that was set aside. Replies whether it existed.
     Discard { queue: Text, number: u64 },
+    /// Like `Release` with `End::NotDone`, for a job that keeps this error. The delay replaces the usual one.
+    Fail { id: ClaimId, error: Text, delay_ms: Option<u64> },
+    /// Removes the job with this id, or all jobs. Replies with their number.
+    Cancel { queue: Text, id: Option<u64> },
+    /// Replies with the number of removed keys.
+    RemovePrefix { map: Text, prefix: Text },
+    /// Starts a new time to live, without a new version. Replies whether the key exists.
+    Expire { map: Text, key: Text, ttl_ms: u64 },
 }
 
 /// The subject of a claim.
@@ -50,7 +66,13 @@ pub enum Target {
         at_least_ms: u64,
     },
     /// The job is set aside if it returns after this number of attempts.
-    Job { queue: Text, max_attempts: Option<u32> },
+    Job {
+        queue: Text,
+        max_attempts: Option<u32>,
+        /// The delay after each attempt. The last one repeats.
+        #[serde(default)]
+        delays_ms: Vec<u64>,
+    },
     /// Sets a key, if the mode allows it.
     Key {
         map: Text,
@@ -116,12 +138,18 @@ pub struct ExpectedVersion {
 pub enum Effect {
     Put { map: Text, key: Text, value: Text, ttl_ms: Option<u64> },
     Remove { map: Text, key: Text },
+    RemovePrefix { map: Text, prefix: Text },
     Add { counter: Text, amount: i64 },
     Set { counter: Text, value: i64 },
     Push { queue: Text, job: Text, delay_ms: u64 },
 }
 
 impl Action {
+    /// Returns a transaction whose only conditions are claims.
+    pub fn transaction(claims: Vec<HeldClaim>, effects: Vec<Effect>) -> Action {
+        Action::Transaction { claims, versions: Vec::new(), effects, empty: Vec::new() }
+    }
+
     /// Returns why the action exceeds a limit, whatever the state is.
     pub fn check_limits(&self) -> Result<(), String> {
         match self {
@@ -132,20 +160,28 @@ impl Action {
                 target.check_limits()
             }
             Action::Renew { .. } | Action::Start { .. } | Action::Release { .. } => Ok(()),
-            Action::Transaction { claims, versions, effects } => {
-                let steps = claims.len() + versions.len() + effects.len();
+            Action::Fail { error, .. } => check_length("error", Some(error), MAX_ERROR_BYTES),
+            Action::RemovePrefix { map, prefix: key } | Action::Expire { map, key, .. } => {
+                check_lengths(map, Some(key), None)
+            }
+            Action::Transaction { claims, versions, effects, empty } => {
+                let steps = claims.len() + versions.len() + effects.len() + empty.len();
                 if steps > MAX_STEPS {
                     return Err(format!(
                         "the transaction has {steps} steps, and the limit is {MAX_STEPS}"
                     ));
                 }
                 versions.iter().try_for_each(|it| check_lengths(&it.map, Some(&it.key), None))?;
+                empty
+                    .iter()
+                    .try_for_each(|(map, prefix)| check_lengths(map, Some(prefix), None))?;
                 effects.iter().try_for_each(Effect::check_limits)
             }
             Action::Add { counter: name, .. }
             | Action::Join { member: name, .. }
             | Action::Break { lock: name, .. }
             | Action::Retry { queue: name, .. }
+            | Action::Cancel { queue: name, .. }
             | Action::Discard { queue: name, .. } => check_lengths(name, None, None),
         }
     }
@@ -158,6 +194,9 @@ impl Target {
             Target::Job { max_attempts: Some(0), .. } => {
                 Err("the number of attempts must be at least 1".into())
             }
+            Target::Job { delays_ms, .. } if delays_ms.len() > MAX_DELAYS => {
+                Err(format!("there are {} delays, and the limit is {MAX_DELAYS}", delays_ms.len()))
+            }
             Target::Job { queue, .. } => check_lengths(queue, None, None),
             Target::Key { map, key, value, .. } => check_lengths(map, Some(key), Some(value)),
         }
@@ -168,7 +207,9 @@ impl Effect {
     fn check_limits(&self) -> Result<(), String> {
         match self {
             Effect::Put { map, key, value, .. } => check_lengths(map, Some(key), Some(value)),
-            Effect::Remove { map, key } => check_lengths(map, Some(key), None),
+            Effect::Remove { map, key } | Effect::RemovePrefix { map, prefix: key } => {
+                check_lengths(map, Some(key), None)
+            }
             Effect::Add { counter, .. } | Effect::Set { counter, .. } => {
                 check_lengths(counter, None, None)
             }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::shared::listing::{Owner, Structure, StructureKind};
+use crate::shared::listing::{JobState, ListedJob, Owner, Structure, StructureKind};
 
 use super::{ClaimId, Text};
 
@@ -39,6 +39,12 @@ pub enum Query {
     Vacancy { map: Text, key: Text },
     /// Returns the next jobs that were set aside. The list is empty after the last one.
     SetAside { queue: Text, after: u64 },
+    /// Returns the next `ListedJob`s after an id. The list is empty after the last one.
+    Jobs { queue: Text, state: JobState, after: u64 },
+    /// Returns the rest of a key's time to live, or `None`.
+    TimeLeft { map: Text, key: Text },
+    /// Returns these times for the next keys with a prefix, from `first` on, which has this prefix.
+    TimesLeft { map: Text, prefix: Text, first: Text },
     /// Returns the next `Listing`.
     List { after: Option<(StructureKind, Text)> },
     /// Waits until the request times out. It is the timer of a client, which has no async runtime.
@@ -62,6 +68,8 @@ pub enum Answer {
     Page(Page),
     Owner(Option<Owner>),
     Jobs(Vec<Job>),
+    ListedJobs(Vec<ListedJob>),
+    Times(Vec<(Text, u64)>),
     Listing(Listing),
 }
 
@@ -109,6 +117,9 @@ pub enum Outcome {
     Committed {
         versions: Vec<u64>,
         sums: Vec<i64>,
+        /// The ids of the pushed jobs.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        jobs: Vec<u64>,
     },
     Lost {
         index: usize,
@@ -118,6 +129,12 @@ pub enum Outcome {
     Conflict {
         index: usize,
         version: Option<u64>,
+    },
+    /// A prefix has this key.
+    NotEmpty {
+        index: usize,
+        key: Text,
+        version: u64,
     },
 }
 
@@ -151,9 +168,29 @@ pub struct Job {
     pub value: Text,
     /// The number of times that it has failed.
     pub attempts: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<Box<History>>,
+}
+
+/// The facts that most jobs never need.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The first number of the job, if it has changed.
+    pub id: Option<u64>,
     /// The number of times that it has returned with `End::Interrupted`.
-    #[serde(default, skip_serializing_if = "is_zero")]
     pub interruptions: u32,
+    /// The last error that a worker has reported.
+    pub error: Option<Text>,
+}
+
+impl Job {
+    pub fn id(&self) -> u64 {
+        self.history.as_ref().and_then(|history| history.id).unwrap_or(self.number)
+    }
+
+    pub fn error(&self) -> Option<&Text> {
+        self.history.as_ref()?.error.as_ref()
+    }
 }
 
 /// A part of the list of all structures.
@@ -161,8 +198,4 @@ pub struct Job {
 pub struct Listing {
     pub structures: Vec<Structure>,
     pub has_more: bool,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }

@@ -4,7 +4,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
-use crate::shared::format::{Action, Answer, End, Fate, HoldMode, Holder, Query, Refusal, Target};
+use crate::shared::format::{
+    Action, Answer, Effect, End, Fate, HoldMode, Holder, Query, Refusal, Target,
+};
 use crate::shared::format::{LEVEL, NAME, check_version};
 use crate::types::encoding::output::Output;
 
@@ -22,6 +24,7 @@ pub fn query_at(level: u32, query: &Query) -> Option<Value> {
     let parts = match query {
         // A member answers them itself. A remote client continues without them.
         Query::Fates { .. } | Query::Revoked { .. } | Query::Vacancy { .. } => return None,
+        Query::Jobs { .. } | Query::TimeLeft { .. } | Query::TimesLeft { .. } => return None,
         Query::Get { map, key } => (One, json!(["get", [map, key]])),
         Query::KeyChanges { map, key, after, base } => {
             (One, json!(["changes", [map, key, after, base]]))
@@ -63,6 +66,14 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
             Target::Key { .. } => return None,
         },
         Action::Claim { target: Target::Key { mode: HoldMode::IfAbsent, .. }, .. } => return None,
+        Action::Cancel { .. } | Action::RemovePrefix { .. } | Action::Expire { .. } => return None,
+        Action::Transaction { effects, empty, .. }
+            if !empty.is_empty()
+                || effects.iter().any(|it| matches!(it, Effect::RemovePrefix { .. })) =>
+        {
+            return None;
+        }
+        Action::Fail { id, .. } => (One, json!(["release", [id, false]])),
         Action::Start { id, .. } => (Two, json!(["renew", { "ids": [id] }])),
         Action::Release { id, end: End::Unused } => (Two, json!(["withdraw", { "id": id }])),
         Action::Release { id, end } => (One, json!(["release", [id, *end == End::Done]])),
@@ -76,9 +87,11 @@ fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
             let mut pair = to_pair(json!(action));
             for nested in enums_in(&mut pair[1]) {
                 *nested = to_pair(nested.take());
-                // A lock has no minimum time, and each hold replaces the holder.
+                // A lock has no minimum time, each hold replaces the holder, and the delays are fixed.
                 let fields = nested[1].as_object_mut().into_iter();
-                fields.for_each(|it| it.retain(|name, _| name != "at_least_ms" && name != "mode"));
+                fields.for_each(|it| {
+                    it.retain(|name, _| !["at_least_ms", "mode", "delays_ms"].contains(&&**name))
+                });
             }
             (Two, pair)
         }
@@ -106,7 +119,7 @@ pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
             let (id, name, holder): (_, _, Value) = from_value(arguments)?;
             let target = match &*kind {
                 "lock" => Target::Lock { name, may_wait: true, value: None, at_least_ms: 0 },
-                _ => Target::Job { queue: name, max_attempts: None },
+                _ => Target::Job { queue: name, max_attempts: None, delays_ms: Vec::new() },
             };
             let holder = match holder.as_u64() {
                 Some(ttl_ms) => Holder::Lease { ttl_ms },

@@ -94,7 +94,7 @@ fn to_format_1(saved: Saved, has_ticks: bool) -> Format1<impl Serialize, (u64, O
 
 fn from_format_1(saved: Format1<SavedMap, Timer>) -> (Saved, bool) {
     let (revision, has_ticks, sessions, counters, horizon, maps, (claims, jobs)) = saved;
-    let new_job = |(number, value)| Job { number, value, attempts: 0, interruptions: 0 };
+    let new_job = |(number, value)| Job { number, value, attempts: 0, history: None };
     let claims =
         claims.into_iter().map(|(id, is_lock, name, member, lease, ticket, token, job)| {
             let kind = if is_lock { StructureKind::Lock } else { StructureKind::Queue };

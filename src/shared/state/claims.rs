@@ -39,13 +39,15 @@ pub struct Claim {
     pub details: Option<Details>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
     /// The wall clock of the client when its program received the claim, in microseconds.
     pub started_us: Option<u64>,
     pub at_least_ms: u64,
     /// Whether only its minimum time keeps it.
     pub has_ended: bool,
+    /// The delays of its job after each attempt.
+    pub delays_ms: Vec<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,12 +110,12 @@ impl Claim {
     }
 
     pub fn has_ended(&self) -> bool {
-        self.details.is_some_and(|details| details.has_ended)
+        self.details.as_ref().is_some_and(|details| details.has_ended)
     }
 
     /// Returns whether the program may have received it.
     pub fn may_have_started(&self) -> bool {
-        self.details.is_none_or(|details| details.started_us.is_some())
+        self.details.as_ref().is_none_or(|details| details.started_us.is_some())
     }
 
     /// Returns the cost of its published value.
@@ -129,6 +131,11 @@ impl Claims {
 
     pub fn get(&self, id: ClaimId) -> Option<&Claim> {
         self.by_id.get(&id)
+    }
+
+    /// The caller may change only the job and its delays.
+    pub fn get_mut(&mut self, id: ClaimId) -> Option<&mut Claim> {
+        self.by_id.get_mut(&id)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ClaimId, &Claim)> {
@@ -271,7 +278,7 @@ impl Claims {
                 && claims.get(saved.id).is_none()
                 && !key.as_ref().is_some_and(is_held);
             is_new.then_some(())?;
-            journal.bytes += job.as_ref().map_or(0, |job| super::queues::cost_of(name, &job.value));
+            journal.bytes += job.as_ref().map_or(0, |job| super::queues::cost_of_job(name, job));
             claims.insert(saved, journal);
         }
         Some(claims)

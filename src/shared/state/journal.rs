@@ -1,14 +1,21 @@
 //! The record of changes that all structures share.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
+use std::{fmt, thread};
+
+use log::Level;
 
 use crate::Topic;
-use crate::shared::format::{MAX_STATE_BYTES, Refusal, refusal};
+use crate::shared::format::{Refusal, Text};
+use crate::threads::program_log::{self, Fields};
 
 /// Bytes that each key, counter and job counts in addition to its texts.
 const ITEM_BYTES: usize = 128;
 /// An answer gets no further items when they cost this number of bytes.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// The error of a full state names only structures with this size, so that it need not visit all.
+const LARGE_BYTES: usize = 1 << 20;
 /// The revision of the empty state in every cluster. The version 0 requests a whole map.
 pub(super) const EMPTY_REVISION: u64 = 1;
 /// The step of the revision at a restore whose clock is behind the revision.
@@ -24,6 +31,41 @@ pub(super) fn cost(texts: &[&str]) -> usize {
 
 pub(super) fn refuse(reason: &str, text: impl Into<String>) -> Refusal {
     (reason.to_string(), text.into())
+}
+
+/// Returns the first items that fit into a page.
+pub(super) fn page_of<T>(
+    items: impl IntoIterator<Item = T>,
+    cost: impl Fn(&T) -> usize,
+) -> impl Iterator<Item = T> {
+    let mut bytes = 0;
+    items.into_iter().take_while(move |item| {
+        let has_room = bytes < PAGE_BYTES;
+        bytes += cost(item);
+        has_room
+    })
+}
+
+/// Writes to the log of the node that runs this state machine.
+pub(super) fn report(level: Level, text: fmt::Arguments<'_>) {
+    program_log::write(level, program_log::node_of(&thread::current()), text, Fields::default());
+}
+
+/// The sizes of the large structures of one kind.
+#[derive(Clone, Default)]
+pub(super) struct Large(pub BTreeMap<Text, usize>);
+
+impl Large {
+    /// Changes the size of a structure.
+    pub fn resize(&mut self, name: &Text, bytes: &mut usize, added: usize, removed: usize) {
+        let was_large = *bytes >= LARGE_BYTES;
+        *bytes = *bytes + added - removed;
+        if *bytes >= LARGE_BYTES {
+            self.0.insert(name.clone(), *bytes);
+        } else if was_large {
+            self.0.remove(name);
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -54,16 +96,5 @@ impl Journal {
         let time_us = unix_time.as_micros().min(MAX_RESTORE_US.into()) as u64;
         self.revision =
             if time_us > self.revision { time_us } else { self.revision + RESTORE_STEP };
-    }
-
-    /// Checks that items with the cost `added` can replace those with the cost `removed`. A full
-    /// state can still shrink.
-    pub fn check_room(&self, added: usize, removed: usize) -> Result<(), Refusal> {
-        if added <= removed || self.bytes + (added - removed) <= MAX_STATE_BYTES {
-            return Ok(());
-        }
-        let text =
-            format!("the structures would exceed {MAX_STATE_BYTES} bytes; remove keys or jobs");
-        Err(refuse(refusal::LIMIT, text))
     }
 }

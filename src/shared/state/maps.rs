@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::Topic;
 use crate::shared::format::{Change, Page, Text};
 
-use super::journal::{EMPTY_REVISION, Journal, PAGE_BYTES, cost};
+use super::journal::{EMPTY_REVISION, Journal, Large, PAGE_BYTES, cost};
 use super::timers::{Timer, Timers};
 
 /// Maximum number of tombstones in all maps. Part of the format.
@@ -54,7 +54,11 @@ pub(super) struct Maps {
     horizon: u64,
     /// The revision after the last restore or the creation of the cluster, or 0.
     restored_at: u64,
-    timers: Timers<(Text, Text)>,
+    /// By map and key.
+    pub timers: Timers<(Text, Text)>,
+    /// The number of maps with keys.
+    len: usize,
+    pub large: Large,
 }
 
 #[derive(Clone, Default)]
@@ -64,6 +68,7 @@ struct MapState {
     by_version: BTreeMap<u64, Change>,
     /// The number of items that are not tombstones.
     len: usize,
+    bytes: usize,
     horizon: u64,
 }
 
@@ -97,6 +102,24 @@ pub(super) fn cost_in_page(change: &Change) -> usize {
 }
 
 impl Maps {
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn bytes_of(&self, map: &str) -> usize {
+        self.by_name.get(map).map_or(0, |state| state.bytes)
+    }
+
+    /// Returns the keys with a prefix, and their versions.
+    pub fn keys<'a>(
+        &'a self,
+        map: &str,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = (&'a Text, u64)> + use<'a> {
+        let items = self.by_name.get(map).into_iter().flat_map(|state| state.with_prefix(prefix));
+        items.filter(|(_, item)| item.value.is_some()).map(|(key, item)| (key, item.version))
+    }
+
     /// Returns the version and the value of a key.
     pub fn get(&self, map: &str, key: &str) -> Option<(u64, &Text)> {
         let item = self.by_name.get(map)?.items.get(key)?;
@@ -104,10 +127,10 @@ impl Maps {
     }
 
     pub fn count(&self, map: &str, prefix: &str) -> usize {
-        self.by_name.get(map).map_or(0, |state| match prefix {
-            "" => state.len,
-            _ => state.with_prefix(prefix).filter(|(_, item)| item.value.is_some()).count(),
-        })
+        match prefix {
+            "" => self.by_name.get(map).map_or(0, |state| state.len),
+            _ => self.keys(map, prefix).count(),
+        }
     }
 
     /// Returns the name of the first map with keys from this bound on.
@@ -137,17 +160,21 @@ impl Maps {
         let SavedItem { key, version, value, timer } = item;
         let new_map = || MapState { horizon: self.horizon, ..MapState::default() };
         let state = self.by_name.entry(map.clone()).or_insert_with(new_map);
+        self.len -= usize::from(state.len > 0);
+        let (added, mut removed) = (cost_of(&map, &key, value.as_ref()), 0);
         if let Some(old) = state.items.remove(&key) {
             state.by_version.remove(&old.version);
             state.len -= usize::from(old.value.is_some());
             self.tombstones.remove(&old.version);
-            journal.bytes -= cost_of(&map, &key, old.value.as_ref());
+            removed = cost_of(&map, &key, old.value.as_ref());
         }
-        journal.bytes += cost_of(&map, &key, value.as_ref());
+        journal.bytes = journal.bytes + added - removed;
+        self.large.resize(&map, &mut state.bytes, added, removed);
         match value {
             Some(_) => state.len += 1,
             None => _ = self.tombstones.insert(version, map.clone()),
         }
+        self.len += usize::from(state.len > 0);
         self.timers.set(&(map, key.clone()), timer.filter(|_| value.is_some()));
         state
             .by_version

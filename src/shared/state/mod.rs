@@ -1,13 +1,15 @@
 //! The state machine of the shared structures.
 //!
 //! `maps`, `counters`, `queues`, `claims`, `revoked` and `delays` each own a table, `timers` their periods, and
-//! `journal` what they have in common. `origin` separates the state from earlier clusters. This file applies the commands, and makes the changes that
-//! involve several tables. `transaction` applies a transaction, `reads` answers the queries, and
-//! `pins` keeps the pages of long reads. `snapshot` saves the state, in the types of `saved`.
+//! `journal` what they have in common. `origin` separates the state from earlier clusters, and `room` limits its
+//! size. This file applies the commands, and makes the changes that involve several tables. `jobs` has those of
+//! jobs. `transaction` applies a transaction, `reads` answers the queries, and `pins` keeps the pages of long
+//! reads. `snapshot` saves the state, in the types of `saved`.
 
 mod claims;
 mod counters;
 mod delays;
+mod jobs;
 mod journal;
 mod maps;
 mod origin;
@@ -15,6 +17,7 @@ mod pins;
 mod queues;
 mod reads;
 mod revoked;
+mod room;
 pub(super) mod saved;
 mod snapshot;
 mod timers;
@@ -41,6 +44,7 @@ use self::origin::Origin;
 use self::pins::Pins;
 use self::queues::Queues;
 use self::revoked::{Block, Revoked};
+use self::room::Use;
 use self::timers::Timer;
 use super::format::{self, Action, Answer, ClaimId, Command, End, Holder, Query, Target, Text};
 use super::format::{Fate, HoldMode, MAX_CLAIMS, Refusal, Reply, Revocation, refusal};
@@ -68,6 +72,9 @@ pub struct Shared {
     delays: Delays,
     origin: Origin,
     pins: Pins,
+    /// Only for reads, so it is not saved. It is 0 until the first tick.
+    last_tick_ms: u64,
+    has_warned: bool,
 }
 
 impl Shared {
@@ -107,8 +114,10 @@ impl Shared {
         }
     }
 
-    fn publish_next_tick(&self) {
-        inner_ticks::publish(self.next_tick());
+    /// Informs the node after a change.
+    fn publish(&mut self) {
+        self.warn_if_nearly_full();
+        inner_ticks::publish(self.next_tick(), self.bytes());
     }
 
     /// Applies a command at this feature level.
@@ -123,18 +132,18 @@ impl Shared {
                     return Ok(Answer::Version(None));
                 }
                 let cost = |value| maps::cost_of(&map, &key, value);
-                self.journal.check_room(cost(value.as_ref()), cost(old))?;
+                self.check_room(cost(value.as_ref()), cost(old), self.use_of_key(&map, &key))?;
                 Answer::Version(Some(self.write((map, key), value, ttl_ms)))
             }
             Action::Add { counter, amount } => {
                 let old = self.counters.get(&counter);
                 let (sum, cost) = (counters::sum(old, amount)?, counters::cost_of);
-                self.journal.check_room(cost(&counter, sum), cost(&counter, old))?;
+                self.check_room(cost(&counter, sum), cost(&counter, old), Use::Data)?;
                 self.counters.set(counter, sum, &mut self.journal);
                 Answer::Sum(sum)
             }
             Action::Push { queue, job } => {
-                self.journal.check_room(queues::cost_of(&queue, &job), 0)?;
+                self.check_room(queues::cost_of(&queue, &job), 0, Use::Data)?;
                 Answer::Number(self.push(queue, job, 0))
             }
             Action::Join { member, delay_ms } => Answer::Number(self.join(member, delay_ms)?),
@@ -163,16 +172,31 @@ impl Shared {
             Action::Break { lock, token, has_delay } => {
                 Answer::Flag(self.break_lock(lock, token, has_delay))
             }
-            Action::Transaction { claims, versions, effects } => {
-                Answer::Outcome(self.transact(&claims, &versions, effects)?)
+            Action::Transaction { claims, versions, effects, empty } => {
+                Answer::Outcome(self.transact(&claims, (&versions, &empty), effects)?)
             }
             Action::Retry { queue, number } => {
-                let existed = self.queues.retry(&queue, number, &mut self.journal);
+                let existed =
+                    self.queues.retry(&queue, number, self.past.is_over(), &mut self.journal);
                 self.grant(&(StructureKind::Queue, queue));
                 Answer::Flag(existed)
             }
             Action::Discard { queue, number } => {
-                Answer::Flag(self.queues.discard(&queue, number, &mut self.journal).is_some())
+                Answer::Flag(self.queues.discard(&queue, number, &mut self.journal))
+            }
+            Action::Fail { id, error, delay_ms } => {
+                Answer::Fate(self.fail_job(id, error, delay_ms))
+            }
+            Action::Cancel { queue, id } => Answer::Number(self.cancel_jobs(&queue, id) as u64),
+            Action::RemovePrefix { map, prefix } => {
+                Answer::Number(self.remove_prefix(&map, &prefix))
+            }
+            Action::Expire { map, key, ttl_ms } => {
+                let exists = self.maps.get(&map, &key).is_some();
+                if exists && self.use_of_key(&map, &key) == Use::Data {
+                    self.maps.timers.set(&(map, key), Some(Timer::new(ttl_ms)));
+                }
+                Answer::Flag(exists)
             }
         })
     }
@@ -186,6 +210,13 @@ impl Shared {
         let ttl_ms = ttl_ms.filter(|_| self.claims.holder_of_key(&key).is_none());
         self.pins.on_write();
         self.maps.write(key, value, ttl_ms, &mut self.journal)
+    }
+
+    /// Returns the number of removed keys.
+    fn remove_prefix(&mut self, map: &Text, prefix: &str) -> u64 {
+        let keys = Vec::from_iter(self.maps.keys(map, prefix).map(|(key, _)| key.clone()));
+        keys.iter().for_each(|key| _ = self.write((map.clone(), key.clone()), None, None));
+        keys.len() as u64
     }
 
     fn remove_holder(&mut self, key: &(Text, Text), cause: Revocation) {
@@ -261,13 +292,14 @@ impl Shared {
                     return Ok(());
                 }
                 let claim = Claim { value, ..Claim::new(StructureKind::Lock, name) };
-                self.journal.check_room(claim.cost(), 0)?;
+                self.check_room(claim.cost(), 0, Use::Claim)?;
                 if let Holder::Lease { ttl_ms } = holder {
                     self.on_limit(ttl_ms);
                 }
                 claim
             }
-            Target::Job { queue, max_attempts } => {
+            Target::Job { queue, max_attempts, delays_ms } => {
+                details = details.map(|it| Details { delays_ms, ..it });
                 Claim { max_attempts, ..Claim::new(StructureKind::Queue, queue) }
             }
             Target::Key { map, key, value, mode } => {
@@ -284,7 +316,7 @@ impl Shared {
                     return Ok(());
                 }
                 let cost = |value| maps::cost_of(&map, &key, value);
-                self.journal.check_room(cost(Some(&value)), cost(old))?;
+                self.check_room(cost(Some(&value)), cost(old), Use::Claim)?;
                 self.remove_holder(&map_and_key, Revocation::TakenOver);
                 let token = Some(self.write(map_and_key, Some(value), None));
                 Claim { token, key: Some(key), ..Claim::new(StructureKind::Map, map) }
@@ -333,23 +365,13 @@ impl Shared {
             if end != End::Unused && self.claims.keep_for_minimum(id) {
                 continue;
             }
-            let Some(claim) = self.claims.remove(id, &mut self.journal) else { continue };
+            let Some(mut claim) = self.claims.remove(id, &mut self.journal) else { continue };
             resources.insert(claim.resource());
-            let counts_attempts = legacy::counts_attempts(&claim.label) && claim.may_have_started();
-            let Claim { name, key, job, max_attempts, .. } = claim;
-            match (job, end) {
-                (Some(job), End::Done) => self.journal.bytes -= queues::cost_of(&name, &job.value),
-                (Some(job), End::NotDone) if counts_attempts => {
-                    self.queues.on_attempt_failed(&name, job, max_attempts);
-                }
-                (Some(job), End::Interrupted) => {
-                    self.queues.on_interrupted(&name, job, max_attempts)
-                }
-                (Some(job), _) => self.queues.insert(&name, job, None),
-                (None, _) => {}
+            if let Some(job) = claim.job.take() {
+                self.on_job_ended(&claim, job, end);
             }
-            if let Some(key) = key {
-                self.write((name, key), None, None);
+            if let Some(key) = claim.key {
+                self.write((claim.name, key), None, None);
             }
         }
         resources.iter().for_each(|resource| self.grant(resource));
@@ -396,7 +418,7 @@ impl Replicated for Shared {
         let old_format = command.old_format;
         self.enter_cluster(entry.cluster_created_us());
         let result = self.execute(command, entry.feature_level());
-        self.publish_next_tick();
+        self.publish();
         Ok(Reply::new(result, old_format))
     }
 
@@ -444,7 +466,7 @@ impl Replicated for Shared {
         if liveness.up {
             self.delays.on_member_up(member, liveness.follows_stop(), &mut self.journal);
         }
-        self.publish_next_tick();
+        self.publish();
     }
 
     fn next_tick(&self) -> Option<Duration> {
@@ -460,6 +482,7 @@ impl Replicated for Shared {
     fn on_tick(&mut self, time: Duration, _: u64) {
         self.past.on_tick();
         let (now_ms, is_limited) = (time.as_millis() as u64, self.past.is_over());
+        self.last_tick_ms = now_ms;
         for key in self.maps.tick(now_ms, is_limited) {
             self.write(key, None, None);
         }
@@ -471,7 +494,7 @@ impl Replicated for Shared {
         self.delays.tick(now_ms, &mut self.journal);
         self.revoked.tick(now_ms, &mut self.journal);
         self.origin.tick(now_ms, &mut self.journal);
-        self.publish_next_tick();
+        self.publish();
     }
 
     /// The claims in a backup are outdated, and their tokens may be below those of later owners.
@@ -482,7 +505,7 @@ impl Replicated for Shared {
         ids.iter().for_each(|id| self.delay_next_owner(*id));
         self.end_claims(ids, End::Unused);
         self.maps.on_restore(&mut self.journal);
-        self.publish_next_tick();
+        self.publish();
     }
 }
 

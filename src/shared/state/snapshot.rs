@@ -13,7 +13,6 @@ use super::counters::Counters;
 use super::delays::Delays;
 use super::journal::Journal;
 use super::maps::Maps;
-use super::pins::Pins;
 use super::queues::Queues;
 use super::revoked::Revoked;
 use super::saved::Saved;
@@ -46,7 +45,10 @@ impl Shared {
         let taken = claims.iter().filter_map(|it| it.claim.job.as_ref());
         let (mut all_jobs, mut numbers) =
             (jobs.iter().map(|it| &it.job).chain(taken), BTreeSet::new());
-        let are_jobs_valid = all_jobs.all(|it| it.number <= revision && numbers.insert(it.number));
+        let are_jobs_valid = all_jobs.all(|it| {
+            let own = BTreeSet::from([it.number, it.id()]);
+            own.into_iter().all(|number| number <= revision && numbers.insert(number))
+        });
         (are_jobs_valid && (1..MAX_REVISION).contains(&revision)).then_some(())?;
         let mut journal = Journal { revision, ..Journal::default() };
         Some(Shared {
@@ -59,8 +61,8 @@ impl Shared {
             delays: Delays::load(delays),
             origin,
             revoked: Revoked::load(revoked),
-            pins: Pins::default(),
             journal,
+            ..Shared::default()
         })
     }
 }
@@ -95,7 +97,7 @@ impl Restorable for Shared {
             read().map_err(|error| format!("the snapshot is not one of {NAME}: {error}"))?;
         *self = Shared::load(saved, past)
             .ok_or("the snapshot of the shared structures contains impossible numbers")?;
-        self.publish_next_tick();
+        self.publish();
         Ok(())
     }
 }

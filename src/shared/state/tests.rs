@@ -25,7 +25,7 @@ fn write(state: &mut Shared, key: &str, value: Option<String>, ttl_ms: Option<u6
 fn claim(state: &mut Shared, number: u64, is_lock: bool, holder: Holder) -> Reply {
     let target = match is_lock {
         true => Target::Lock { name: "a".into(), may_wait: true, value: None, at_least_ms: 0 },
-        false => Target::Job { queue: "a".into(), max_attempts: None },
+        false => Target::Job { queue: "a".into(), max_attempts: None, delays_ms: Vec::new() },
     };
     run(state, Action::Claim { id: (0, number), target, holder, label: Some("".into()) })
 }
@@ -276,7 +276,10 @@ fn a_job_waits_longer_after_each_attempt() {
     let (mut state, mut now_ms) = (Shared::default(), 0);
     run(&mut state, Action::Push { queue: "a".into(), job: "1".into() }).unwrap();
     let delays = (0..70).map(|number| {
-        let (id, target) = ((0, number), Target::Job { queue: "a".into(), max_attempts: None });
+        let (id, target) = (
+            (0, number),
+            Target::Job { queue: "a".into(), max_attempts: None, delays_ms: Vec::new() },
+        );
         let take = Action::Claim { id, target, holder: LEASE, label: Some("".into()) };
         assert_eq!(run(&mut state, take).unwrap()["attempts"], number);
         run(&mut state, Action::Release { id, end: End::NotDone }).unwrap();
@@ -394,7 +397,7 @@ fn a_full_state_can_still_shrink() {
     write(&mut state, "key", Some("100".into()), None).unwrap();
     let push = || Action::Push { queue: "a".into(), job: "1".into() };
     run(&mut state, push()).unwrap();
-    state.journal.bytes = MAX_STATE_BYTES;
+    state.journal.bytes += MAX_STATE_BYTES - state.bytes();
     let add = Action::Add { counter: "c".into(), amount: 1 };
     let longer = write(&mut state, "key", Some("1000".into()), None);
     for reply in [longer, run(&mut state, push()), run(&mut state, add)] {
@@ -405,12 +408,46 @@ fn a_full_state_can_still_shrink() {
     let mut finish_and_push = |job: &str| {
         let claims = vec![HeldClaim { id: (0, 0), is_done: true }; 2];
         let effects = vec![Effect::Push { queue: "a".into(), job: job.into(), delay_ms: 0 }];
-        run(&mut state, Action::Transaction { claims, versions: Vec::new(), effects })
+        run(&mut state, Action::transaction(claims, effects))
     };
-    assert!(finish_and_push("1000").unwrap_err().1.contains("268435456 bytes"));
+    assert!(finish_and_push(&"1".repeat(1300)).unwrap_err().1.contains("268435456 bytes"));
     assert!(finish_and_push("100").unwrap()["committed"].is_object());
     let mut claims = (1..).map(|number| claim(&mut state, number, true, LEASE));
     assert_eq!(claims.position(|reply| reply.is_err()), Some(MAX_CLAIMS));
+}
+
+#[test]
+fn a_full_state_names_its_largest_structures_and_keeps_room_for_claims() {
+    let (mut state, job) = (Shared::default(), Text::from("1".repeat(MAX_VALUE_BYTES)));
+    let push = || Action::Push { queue: "mail".into(), job: job.clone() };
+    (0..8).for_each(|key| _ = write(&mut state, &key.to_string(), Some(job.to_string()), None));
+    let (_, text) =
+        std::iter::repeat_with(|| run(&mut state, push())).find_map(Result::err).unwrap();
+    assert!(text.ends_with(r#"queue "mail" has 253 MiB, and the map "m" has 2 MiB"#), "{text}");
+    let key = Target::Key {
+        map: "m".into(),
+        key: "k".into(),
+        value: job.clone(),
+        mode: HoldMode::Replace,
+    };
+    let lock =
+        Target::Lock { name: "a".into(), may_wait: true, value: Some(job.clone()), at_least_ms: 0 };
+    for (number, target) in (0..).zip([key, lock]) {
+        run(&mut state, Action::Claim { id: (0, number), target, holder: LEASE, label: None })
+            .unwrap();
+    }
+    assert!(write(&mut state, "other", Some("1".into()), None).is_err());
+    run(&mut state, Action::Cancel { queue: "mail".into(), id: None }).unwrap();
+    assert!(state.bytes() < 3 << 20 && state.queues.large.0.is_empty());
+}
+
+#[test]
+fn each_map_counts_its_tables_while_it_has_keys() {
+    let mut state = Shared::default();
+    write(&mut state, "key", Some("1".into()), None).unwrap();
+    assert_eq!(state.bytes(), 1280 + 128 + 5);
+    write(&mut state, "key", None, None).unwrap();
+    assert_eq!(state.bytes(), 0);
 }
 
 #[test]
@@ -459,7 +496,7 @@ fn step(
         5 if level == LEVEL => Action::Renew { ids: vec![id] },
         5 | 6 => Action::Release { id, end: if b > 2 { End::Done } else { End::NotDone } },
         7 => claim(Target::Lock { name, may_wait: true, value: None, at_least_ms: 0 }),
-        8 => claim(Target::Job { queue: name, max_attempts: None }),
+        8 => claim(Target::Job { queue: name, max_attempts: None, delays_ms: Vec::new() }),
         2 | 9 | 10 => {
             let (value, ttl_ms) = ((b > 0).then_some(value), (b == 3).then_some(9));
             Action::Write { map: name, key, value, expected: None, ttl_ms }
@@ -470,7 +507,11 @@ fn step(
             Action::Break { lock: name, token, has_delay: false }
         }
         13 => claim(Target::Lock { name, may_wait: b > 0, value: Some(value), at_least_ms: 0 }),
-        14 => claim(Target::Job { queue: name, max_attempts: (a < 3).then_some(1) }),
+        14 => claim(Target::Job {
+            queue: name,
+            max_attempts: (a < 3).then_some(1),
+            delays_ms: Vec::new(),
+        }),
         15 => claim(Target::Key { map: name, key: key.clone(), value, mode: HoldMode::Replace }),
         16 => {
             let token = state.claims.owner(name.clone())?.1.token?;
@@ -482,13 +523,20 @@ fn step(
             state.on_cluster_restore(Duration::from_secs(b));
             return None;
         }
+        20 => Action::Fail { id, error: value, delay_ms: (b > 1).then_some(b * 9) },
+        21 => {
+            let job = state.queues.save().into_iter().nth(b as usize);
+            Action::Cancel { queue: name, id: job.map(|it| it.job.id()) }
+        }
+        22 => Action::RemovePrefix { map: name, prefix: if b > 1 { key } else { "".into() } },
+        23 => Action::Expire { map: name, key, ttl_ms: b * 9 },
         _ => {
             let claims = Vec::from_iter((b > 1).then_some(HeldClaim { id, is_done: true }));
             let effects = vec![
                 Effect::Push { queue: name.clone(), job: value, delay_ms: b * 9 },
                 Effect::Remove { map: name, key },
             ];
-            Action::Transaction { claims, versions: Vec::new(), effects }
+            Action::transaction(claims, effects)
         }
     };
     let command = Command::at(level, action);
@@ -502,7 +550,7 @@ proptest! {
     fn a_restored_state_behaves_like_the_original(
         old_steps in prop::collection::vec((0..11_u8, 0..6_u64, 0..4_u64), 0..40),
         previous_steps in prop::collection::vec((0..20_u8, 0..6_u64, 0..4_u64), 0..40),
-        steps in prop::collection::vec((0..20_u8, 0..6_u64, 0..4_u64), 0..80),
+        steps in prop::collection::vec((0..24_u8, 0..6_u64, 0..4_u64), 0..80),
     ) {
         let (mut state, mut copy) = (Shared::default(), Shared::default());
         let old = old_steps.into_iter().chain(previous_steps).map(|it| (0, it));
@@ -511,7 +559,7 @@ proptest! {
             let [reply, other] = [&mut state, &mut copy].map(|it| step(it, now_ms, level, input));
             prop_assert_eq!(reply, other);
             prop_assert_eq!(state.save_snapshot().unwrap(), copy.save_snapshot().unwrap());
-            prop_assert_eq!(state.journal.bytes, copy.journal.bytes);
+            prop_assert_eq!(state.bytes(), copy.bytes());
             prop_assert_eq!(state.next_tick(), copy.next_tick());
         }
     }

@@ -22,6 +22,10 @@ impl Timer {
         Timer { length_ms, end_ms: None }
     }
 
+    pub fn time_left_ms(self, now_ms: u64) -> u64 {
+        self.end_ms.unwrap_or(u64::MAX).saturating_sub(now_ms).min(self.length_ms)
+    }
+
     /// The cluster time is rounded down, so a period gets one more millisecond.
     pub fn end_of(start_ms: u64, length_ms: u64) -> u64 {
         (start_ms + 1).saturating_add(length_ms)
@@ -48,6 +52,10 @@ impl<K: Ord + Clone> Timers<K> {
 
     pub fn get(&self, key: &K) -> Option<Timer> {
         self.by_key.get(key).copied()
+    }
+
+    pub fn starting_at(&self, first: K) -> impl Iterator<Item = (&K, &Timer)> {
+        self.by_key.range(first..)
     }
 
     /// Replaces or removes the timer of a key.

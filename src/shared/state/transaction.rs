@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::shared::format::{Effect, End, ExpectedVersion, HeldClaim, Outcome, Refusal};
+use crate::shared::format::{Effect, End, ExpectedVersion, HeldClaim, Outcome, Refusal, Text};
 
+use super::room::Use;
 use super::{Shared, counters, maps, queues};
 
 impl Shared {
     pub(super) fn transact(
         &mut self,
         claims: &[HeldClaim],
-        versions: &[ExpectedVersion],
+        (versions, empty): (&[ExpectedVersion], &[(Text, Text)]),
         effects: Vec<Effect>,
     ) -> Result<Outcome, Refusal> {
         // A caller repeats a conflict, so it must learn of a lost claim first.
@@ -26,10 +27,15 @@ impl Shared {
                 return Ok(Outcome::Conflict { index, version });
             }
         }
+        for (index, (map, prefix)) in empty.iter().enumerate() {
+            if let Some((key, version)) = self.maps.keys(map, prefix).next() {
+                return Ok(Outcome::NotEmpty { index, key: key.clone(), version });
+            }
+        }
         let done = BTreeSet::from_iter(claims.iter().filter(|it| it.is_done).map(|it| it.id));
         let job_cost = |id: &_| {
             let claim = self.claims.get(*id)?;
-            Some(queues::cost_of(&claim.name, &claim.job.as_ref()?.value))
+            Some(queues::cost_of_job(&claim.name, claim.job.as_ref()?))
         };
         self.check_effects(&effects, done.iter().filter_map(job_cost).sum())?;
         self.end_claims(done, End::Done);
@@ -43,6 +49,12 @@ impl Shared {
             match effect {
                 Effect::Put { map, key, value, .. } => _ = values.insert((map, key), Some(value)),
                 Effect::Remove { map, key } => _ = values.insert((map, key), None),
+                Effect::RemovePrefix { map, prefix } => {
+                    values.retain(|it: &(&Text, &Text), _| {
+                        it.0 != map || !it.1.starts_with(&**prefix)
+                    });
+                    values.extend(self.maps.keys(map, prefix).map(|(key, _)| ((map, key), None)));
+                }
                 Effect::Add { counter, amount } => {
                     let sum = sums.entry(counter).or_insert_with(|| self.counters.get(counter));
                     *sum = counters::sum(*sum, *amount)?;
@@ -59,11 +71,16 @@ impl Shared {
             added += counters::cost_of(counter, sum);
             removed += counters::cost_of(counter, self.counters.get(counter));
         }
-        self.journal.check_room(added, removed)
+        let is_held = |effect: &Effect| matches!(effect, Effect::Put { map, key, .. } if self.use_of_key(map, key) == Use::Claim);
+        self.check_room(
+            added,
+            removed,
+            if effects.iter().all(is_held) { Use::Claim } else { Use::Data },
+        )
     }
 
     fn apply_effects(&mut self, effects: Vec<Effect>) -> Outcome {
-        let (mut versions, mut sums) = (Vec::new(), Vec::new());
+        let (mut versions, mut sums, mut jobs) = (Vec::new(), Vec::new(), Vec::new());
         for effect in effects {
             match effect {
                 Effect::Put { map, key, value, ttl_ms } => {
@@ -71,6 +88,7 @@ impl Shared {
                 }
                 Effect::Remove { map, key } if self.maps.get(&map, &key).is_none() => {}
                 Effect::Remove { map, key } => _ = self.write((map, key), None, None),
+                Effect::RemovePrefix { map, prefix } => _ = self.remove_prefix(&map, &prefix),
                 Effect::Add { counter, amount } => {
                     let sum = self.counters.get(&counter) + amount;
                     self.counters.set(counter, sum, &mut self.journal);
@@ -79,9 +97,11 @@ impl Shared {
                 Effect::Set { counter, value } => {
                     self.counters.set(counter, value, &mut self.journal)
                 }
-                Effect::Push { queue, job, delay_ms } => _ = self.push(queue, job, delay_ms),
+                Effect::Push { queue, job, delay_ms } => jobs.push(self.push(queue, job, delay_ms)),
             }
         }
-        Outcome::Committed { versions, sums }
+        // All nodes store the same reply.
+        jobs.retain(|_| self.past.is_over());
+        Outcome::Committed { versions, sums, jobs }
     }
 }

@@ -386,7 +386,8 @@ impl Guard {
         if process.time_left(*id).is_err() {
             return Ok(Outcome::Lost { index: 0, cause: None });
         }
-        let reply = process.command(Action::Transaction { claims, versions, effects });
+        let reply =
+            process.command(Action::Transaction { claims, versions, effects, empty: Vec::new() });
         if is_done {
             process.held.borrow_mut().remove(id);
         }

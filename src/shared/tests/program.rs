@@ -45,7 +45,9 @@ pub async fn work(process: Rc<Process>) {
             let _ = process.command(push).await;
         } else if world.fault(100) {
             let (claims, versions, effects) = (vec![], vec![], vec![push_effect(world)]);
-            let _ = process.command(Action::Transaction { claims, versions, effects }).await;
+            let _ = process
+                .command(Action::Transaction { claims, versions, effects, empty: Vec::new() })
+                .await;
         }
         let target = if world.fault(550) {
             let (may_wait, at_least_ms) = (world.chance(850), 500 * u64::from(world.chance(100)));
@@ -55,7 +57,11 @@ pub async fn work(process: Rc<Process>) {
             let mode = if world.chance(200) { HoldMode::IfAbsent } else { HoldMode::Replace };
             Target::Key { map: HELD.into(), key: any_name(world), value, mode }
         } else {
-            Target::Job { queue: QUEUE.into(), max_attempts: world.max_attempts }
+            Target::Job {
+                queue: QUEUE.into(),
+                max_attempts: world.max_attempts,
+                delays_ms: Vec::new(),
+            }
         };
         let acquire = process.acquire(&target, world.between(0, 6_000));
         // The program may drop the wait at any point.

@@ -1,0 +1,138 @@
+//! Stores the keys of an export in a map.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use kontiki::RequestError;
+use kontiki::shared::{Error, Map, Operation};
+use serde_json::value::RawValue;
+
+use crate::exports::{self, Content, Item};
+use crate::input::{decoded, text_value, value_of};
+use crate::output::{Failure, Outcome, print, warn};
+use crate::requests::Session;
+use crate::structures::open;
+
+pub const HELP: &str = "\
+Input:
+  kontiki get MAP                    keys keep their times to live
+  consul kv export                   without flags
+  etcdctl get --prefix '' -w json    without the keys that have a lease
+Existing keys are replaced, and others stay. So you can repeat an import that has stopped.";
+
+/// Maximum number of pending writes, and their total size in bytes.
+const WINDOW: (usize, usize) = (512, 2 << 20);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Args)]
+pub struct Options {
+    map: String,
+    /// The export, or - for standard input
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Store the values of Consul and etcd as the JSON that they contain, instead of as texts
+    #[arg(long)]
+    json_values: bool,
+}
+
+struct Import {
+    map: Map<Box<RawValue>>,
+    has_json_values: bool,
+    /// The key and the size of each write.
+    pending: VecDeque<(String, usize, Operation<u64>)>,
+    pending_bytes: usize,
+    has_sent: bool,
+    stored: u64,
+    refused: u64,
+    reported_at: Instant,
+}
+
+pub fn run(session: &Session, options: &Options) -> Outcome {
+    let path = options.file.display();
+    let input: Box<dyn Read> = match options.file.as_os_str() == "-" {
+        true => Box::new(io::stdin()),
+        false => {
+            Box::new(File::open(&options.file).map_err(|it| format!("cannot open {path}: {it}"))?)
+        }
+    };
+    let mut import = Import {
+        map: open(session)?.map(&options.map),
+        has_json_values: options.json_values,
+        pending: VecDeque::new(),
+        pending_bytes: 0,
+        has_sent: false,
+        stored: 0,
+        refused: 0,
+        reported_at: Instant::now(),
+    };
+    let read = exports::read(BufReader::new(decoded(input)), &mut |item| import.add(item));
+    let finished = import.wait_until((0, 0));
+    let Import { has_sent, stored, refused, .. } = import;
+    match read.map_err(|error| error.to_string()).and(finished) {
+        Err(error) if !has_sent => Err(format!("cannot import {path}: {error}").into()),
+        Err(error) => Err(Failure::Unknown(format!("stopped after {stored} keys: {error}"))),
+        Ok(()) if refused > 0 => {
+            Err(Failure::ProblemFound(format!("imported {stored} keys, but not {refused} others")))
+        }
+        Ok(()) => print(format!("imported {stored} keys")),
+    }
+}
+
+impl Import {
+    fn add(&mut self, Item { key, value, ttl_seconds }: Item) -> Result<(), String> {
+        let write = value.and_then(|value| {
+            let value = match value {
+                Content::Json(json) => value_of(json.get())?,
+                Content::Text(text) if self.has_json_values => value_of(&text)?,
+                Content::Text(text) => text_value(&text),
+            };
+            let ttl = ttl_seconds.map(Duration::try_from_secs_f64).transpose();
+            let ttl = ttl.map_err(|_| "its ttl is not a number of seconds")?;
+            let map = ttl.map_or(self.map.clone(), |ttl| self.map.expiring(ttl));
+            Ok((value.get().len(), map.put(&key, &value)))
+        });
+        match write {
+            Ok((bytes, put)) => {
+                self.has_sent = true;
+                self.pending_bytes += bytes;
+                self.pending.push_back((key, bytes, put));
+            }
+            Err(reason) => self.refuse(&key, &reason),
+        }
+        self.wait_until(WINDOW)
+    }
+
+    fn refuse(&mut self, key: &str, reason: &str) {
+        self.refused += 1;
+        warn(format!("cannot store {key:?}: {reason}"));
+    }
+
+    /// Waits for the oldest writes, until the others are within these limits. Fails in an outage.
+    fn wait_until(&mut self, (count, bytes): (usize, usize)) -> Result<(), String> {
+        while (self.pending.len() > count || self.pending_bytes > bytes)
+            && let Some((key, size, put)) = self.pending.pop_front()
+        {
+            self.pending_bytes -= size;
+            match put.wait() {
+                Ok(_) => self.stored += 1,
+                Err(error @ (Error::Limit(_) | Error::Request(RequestError::TooLarge { .. }))) => {
+                    self.refuse(&key, &error.to_string());
+                }
+                Err(error) => {
+                    // An unread result would be reported once more.
+                    self.pending.drain(..).for_each(|(.., put)| _ = put.wait());
+                    return Err(format!("cannot store {key:?}: {error}"));
+                }
+            }
+            if self.reported_at.elapsed() >= PROGRESS_INTERVAL {
+                self.reported_at = Instant::now();
+                warn(format!("imported {} keys so far", self.stored));
+            }
+        }
+        Ok(())
+    }
+}
