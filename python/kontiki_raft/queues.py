@@ -98,7 +98,7 @@ class _Jobs(Endless[Job[V]]):
         return job
 
     def _return_forgotten_job(self, caller: FrameType) -> None:
-        job = self._last and self._last()
+        job = None if self._last is None else self._last()
         if job is None or not job.is_held() or caller.f_code.co_code[caller.f_lasti] not in _LOOPS:
             return
         # Both objects have a variable here. A job in a list or a thread has two further owners.
@@ -119,7 +119,13 @@ class Queue(Generic[V]):
     In such a loop, `with job` logs that its job was lost, instead of raising `Lost`.
     """
 
-    def __init__(self, client: _native.Structures, name: str, attempts: int | None, delays: list[float] | None) -> None:
+    def __init__(
+        self,
+        client: _native.Structures,
+        name: str,
+        attempts: int | None,
+        delays: list[float] | None,
+    ) -> None:
         if attempts is not None and not 1 <= attempts < 2**32:
             raise ValueError(f"attempts must be from 1 to {2**32 - 1}, not {attempts}")
         self._client = client

@@ -4,6 +4,7 @@
 //!
 //! - `program_log` passes messages to the logger of the program.
 //! - `callback_guard` detects a callback that waits for its own node.
+//! - `plain_mutex` is a lock that does not delay the thread of a node on a busy host.
 //! - `spin_wait` and `yielding` let a thread poll before it sleeps. The benchmarks include both
 //!   files, so they must not import from `crate`.
 

@@ -1,4 +1,4 @@
-//! What a node and the others know after a crash, a lost link or a restart.
+//! Tokens and verdicts after a crash, a lost link or a restart.
 
 use std::time::{Duration, Instant};
 

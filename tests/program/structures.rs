@@ -203,7 +203,7 @@ fn texts_times_prefixes_and_the_ends_of_changes() {
     for get in ["get m", "get m a/1"] {
         let item = &lines(&site, get, 0)[0];
         assert!(
-            item["ttl"].as_f64() > Some(4000.0) && item["version"].to_string() == version,
+            item["ttl"].as_f64() > Some(4000.0) && item["version"].as_u64() == version.parse().ok(),
             "{item}"
         );
     }

@@ -7,6 +7,7 @@ mod http;
 mod import;
 mod input;
 mod json_text;
+mod legacy;
 mod lock;
 mod maps;
 mod members;
@@ -46,7 +47,7 @@ const WATCH_LINES: &str = r#"Lines:
   {"key":"a","value":1,"version":7}  the key was set
   {"key":"a","removed":true}         the key was removed, or has expired
   {"reset":true}                     forget all keys: the existing ones follow
-  {"end":true,"version":9}           with --mark-ends: the lines so far show the map at this version"#;
+  {"end":true,"version":9}           with --mark-ends: the reader now has the map at this version"#;
 
 /// Sets up, runs, watches, changes and backs up a Kontiki cluster.
 #[derive(Parser)]

@@ -12,15 +12,13 @@ use serde_json::value::RawValue;
 
 use crate::input::confirm;
 use crate::json_text::compact;
+use crate::legacy::reports_times;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
 use crate::structures::{check_state_machine, open};
 
 /// Pause of `watch` after a request has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The feature level from which the cluster reports times to live.
-const LEVEL_OF_TIMES: u32 = 4;
 
 /// Selects keys of a map.
 #[derive(Args)]
@@ -79,7 +77,7 @@ fn missing(key: &str) -> Failure {
 pub fn get(session: &Session, keys: &Keys, is_raw: bool) -> Outcome {
     let shared = open(session)?;
     let map = shared.map::<Box<RawValue>>(&keys.map);
-    let has_times = !is_raw && session.remote.feature_level() >= LEVEL_OF_TIMES;
+    let has_times = !is_raw && reports_times(&session.remote);
     let Some(key) = &keys.key else {
         // In the other order, a key that expires in between would seem to have no end.
         let times =

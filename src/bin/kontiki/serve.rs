@@ -80,7 +80,7 @@ pub fn run(path: &Path, options: &Options) -> Outcome {
         thread::sleep(CHECK_INTERVAL);
         #[cfg(unix)]
         if has_hangup.swap(false, Ordering::Relaxed) {
-            log::warn!("SIGHUP has no effect: restart the program to read its config again");
+            output::log("SIGHUP has no effect: restart the program to read its config again");
         }
     }
     let outcome = check(&nodes);

@@ -1,4 +1,4 @@
-//! What this node knows about one other node.
+//! The facts about one other node.
 
 use std::collections::VecDeque;
 
@@ -57,7 +57,7 @@ pub struct Location {
     pub(super) attempts: u32,
 }
 
-/// What the membership and the requests to change it say about a peer.
+/// The place of a peer in the membership, and in the requests to change it.
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// Its node id in the membership.
@@ -81,7 +81,7 @@ pub struct Listing {
     pub(super) superseded: VecDeque<NodeId>,
 }
 
-/// What the verified instance has stated in its last answer to a challenge.
+/// The statements of the verified instance in its last answer to a challenge.
 #[derive(Clone, Debug, Default)]
 pub struct Profile {
     /// Whether it was uninitialized when it last answered a challenge.

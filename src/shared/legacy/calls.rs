@@ -186,6 +186,12 @@ pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
             json!((page.is_reset, page.after, page.base, page.has_more, items))
         }
         (_, Answer::Outcome(outcome)) => to_pair(json!(outcome)),
+        (_, Answer::Listing(listing)) => {
+            let mut listing = json!(listing);
+            let structures = listing["structures"].as_array_mut().into_iter().flatten();
+            structures.filter_map(Value::as_object_mut).for_each(|it| _ = it.remove("bytes"));
+            listing
+        }
         (_, answer) => json!(answer),
     }
 }

@@ -32,7 +32,7 @@ pub fn shard_key(number: u32) -> String {
     format!("{SHARD}{number}")
 }
 
-/// What a process should do.
+/// The part of the shards that belongs to one process.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Share {
     pub size: usize,

@@ -96,10 +96,10 @@ impl Drop for Handle {
 /// The end of a call.
 enum Event {
     Changed(Result<Changes<Record>, Error>),
-    Seated(Result<HeldKey, Error>),
+    Seated(Result<Box<HeldKey>, Error>),
     SeatLost,
     /// `None` if another process has the key of the shard.
-    Claimed(u32, Result<Option<(HeldKey, LockGuard)>, Error>),
+    Claimed(u32, Result<Option<Box<(HeldKey, LockGuard)>>, Error>),
     KeyLost(u32),
     LockEnded(u32, Option<Loss>),
 }
@@ -284,13 +284,13 @@ impl Participant {
             Event::Seated(key) => {
                 let (Some(mut seat), key) = (self.seat.take(), key?) else { return Ok(()) };
                 seat.call = self.calls.start(key.lost().map(|_| Event::SeatLost));
-                seat.held = Some((seat.held.map_or(key.token(), |(since, _)| since), key));
+                seat.held = Some((seat.held.map_or(key.token(), |(since, _)| since), *key));
                 self.seat = Some(seat);
             }
             Event::SeatLost => self.seat = None,
             Event::Claimed(number, claims) => {
                 self.claiming.remove(&number);
-                match claims? {
+                match claims?.map(|claims| *claims) {
                     Some((key, guard)) => self.own(number, key, guard),
                     None => {
                         self.refused.insert(number);
@@ -399,8 +399,9 @@ impl Participant {
             let held = self.seat.take().and_then(|seat| seat.held);
             let record = Record { count: self.count, limit, since: held.as_ref().map(|it| it.0) };
             let (map, key) = (self.map.clone(), self.seat_key.clone());
-            let call =
-                self.calls.start(async move { Event::Seated(map.hold(&key, &record).await) });
+            let call = self
+                .calls
+                .start(async move { Event::Seated(map.hold(&key, &record).await.map(Box::new)) });
             self.seat = Some(Seat { limit, held, call });
         }
         if self.watch.is_none() {
@@ -438,7 +439,9 @@ impl Participant {
         while !self.waiters.is_empty()
             && let Some(grant) = grants.next()
         {
-            let _ = self.waiters.pop_front().map(|waiter| waiter.send(Ok(grant)));
+            if let Some(waiter) = self.waiters.pop_front() {
+                let _ = waiter.send(Ok(grant));
+            }
         }
     }
 }
@@ -449,11 +452,11 @@ async fn claim(
     lock: Lock,
     number: u32,
     count: u32,
-) -> Result<Option<(HeldKey, LockGuard)>, Error> {
+) -> Result<Option<Box<(HeldKey, LockGuard)>>, Error> {
     let record = Record { count, limit: None, since: None };
     let Some(key) = map.try_hold(&shard_key(number), &record).await? else { return Ok(None) };
     match select(pin!(lock.acquire()), key.lost()).await {
-        Either::Left((guard, _)) => Ok(Some((key, guard?))),
+        Either::Left((guard, _)) => Ok(Some(Box::new((key, guard?)))),
         Either::Right(_) => Ok(None),
     }
 }

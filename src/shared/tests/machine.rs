@@ -102,9 +102,8 @@ impl Machine {
                 let owner = self.ask(Query::Owner { lock: key.clone() })[0]["token"].to_string();
                 let is_written = self.get(&map, &key).is_some_and(|(_, it)| *it == *value);
                 // After its end, a claim with a minimum time still takes the lock.
-                let has_ended = |it: &SavedClaim| {
-                    it.claim.has_ended() && json!(it.claim.token).to_string() == owner
-                };
+                let has_ended =
+                    |it: &SavedClaim| it.claim.has_ended() && it.claim.token == owner.parse().ok();
                 let is_owner = *owner == *value && !self.state.save().claims.iter().any(has_ended);
                 assert!(
                     is_written == is_owner && is_committed == is_owner,
