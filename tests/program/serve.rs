@@ -312,3 +312,48 @@ fn the_commands_of_the_chapter_work() {
     }
     finish(isolated(include_str!("chapter.sh")).env("BLOCKS", folder.path()), 0);
 }
+
+#[test]
+fn an_interrupted_backup_leaves_nothing_behind() {
+    let site = Site::new(&["a"], json!({"request_timeout_ms": 60_000}));
+    let config = site.config();
+    let node = std::net::UdpSocket::bind(config.address("a").unwrap().to_string()).unwrap();
+    let mut backup = kontiki().current_dir(site.0.path()).args(["backup", "copy"]).spawn().unwrap();
+    node.recv(&mut [0; 2_000]).expect("the first request");
+    let hidden = || {
+        let names = fs::read_dir(site.0.path()).unwrap().map(|it| it.unwrap().file_name());
+        names.filter(|name| name.to_string_lossy().contains("copy")).count()
+    };
+    until("the start of the download", || {
+        std::thread::sleep(ms(300));
+        hidden() == 0
+    });
+    finish(Command::new("kill").arg(backup.id().to_string()), 0);
+    assert_eq!((backup.wait().unwrap().code(), hidden()), (None, 0));
+}
+
+#[test]
+fn a_directory_of_another_user_is_named_with_its_owner() {
+    use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+    use std::os::unix::process::CommandExt;
+
+    let site = Site::new(&["a"], json!({}));
+    let path = |name: &str| site.0.path().join(name);
+    if path("").metadata().unwrap().uid() != 0 {
+        return skipped("only root can run a node as another user");
+    }
+    fs::copy(env!("CARGO_BIN_EXE_kontiki"), path("kontiki")).unwrap();
+    for name in ["", "cluster.json", "cluster.key"] {
+        fs::set_permissions(path(name), fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    fs::DirBuilder::new().mode(0o700).recursive(true).create(path("data/a")).unwrap();
+    // A child of another thread can still have the copy open for writing.
+    let output = until_some("the start", || {
+        let mut serve = Command::new(path("kontiki"));
+        remove_variables(serve.current_dir(path("")).arg("serve").uid(65_534));
+        serve.output().ok()
+    });
+    let error = String::from_utf8(output.stderr).unwrap();
+    assert_contains(&error, "data belongs to the user 0, and this process runs as 65534");
+    assert_contains(&error, "chown -R 65534");
+}
