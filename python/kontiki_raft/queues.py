@@ -107,7 +107,7 @@ class _Jobs(Endless[Job[V]]):
         if not has_one_owner or all(it is not job for it in caller.f_locals.values()):
             return
         if not job._has_transaction:
-            reason = "the loop has continued without `with job` or `job.done()`"
+            reason = "the program has dropped it without `with job` or `job.done()`"
             _runtime.logger.warning("%s returns, because %s", self._what, reason)
             job.fail(reason)
         job._claim.abandon()

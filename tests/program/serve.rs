@@ -343,9 +343,10 @@ fn a_directory_of_another_user_is_named_with_its_owner() {
         return skipped("only root can run a node as another user");
     }
     fs::copy(env!("CARGO_BIN_EXE_kontiki"), path("kontiki")).unwrap();
-    for name in ["", "cluster.json", "cluster.key"] {
+    for name in ["", "cluster.json"] {
         fs::set_permissions(path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
+    std::os::unix::fs::chown(path("cluster.key"), Some(65_534), None).unwrap();
     fs::DirBuilder::new().mode(0o700).recursive(true).create(path("data/a")).unwrap();
     // A child of another thread can still have the copy open for writing.
     let output = until_some("the start", || {

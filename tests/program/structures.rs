@@ -260,5 +260,14 @@ fn exports_are_imported_and_each_other_key_is_named() {
     assert_contains(&import("etcd", etcd, 4), "\"b\": it has a lease");
     assert_eq!(values("etcd"), json!([["a", "x", false], ["c", "", false]]));
     assert_contains(&import("cut", &etcd[..120], 3), "stopped after 1 keys");
+    assert_contains(&import("none", b" \n", 4), "empty");
+    let reshaped =
+        br#"{"key": "a", "flags": 0, "value": "ODA="} [{"key": "b", "value": "ODA=", "version": 1}]
+        {"key": "Yw==", "mod_revision": 2, "version": 1, "value": "ODA="}"#;
+    import("reshaped", reshaped, 0);
+    assert_eq!(
+        values("reshaped"),
+        json!([["a", "80", false], ["b", "ODA=", false], ["c", "80", false]])
+    );
     assert_contains(&import("none", b"key=value", 1), "line 1 column 1");
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use kontiki::RequestError;
-use kontiki::shared::{Error, Map, Operation};
+use kontiki::shared::{Error, MAX_NAME_BYTES, MAX_VALUE_BYTES, Map, Operation};
 use serde_json::value::RawValue;
 
 use crate::exports::{self, Content, Item};
@@ -22,7 +22,8 @@ Input:
   kontiki get MAP                    keys keep their times to live
   consul kv export                   without flags
   etcdctl get --prefix '' -w json    without the keys that have a lease
-Existing keys are replaced, and others stay. So you can repeat an import that has stopped.";
+Existing keys are replaced, and others stay. So you can repeat an import that has stopped, which
+exits with 3.";
 
 /// Maximum number of pending writes, and their total size in bytes.
 const WINDOW: (usize, usize) = (512, 2 << 20);
@@ -72,13 +73,14 @@ pub fn run(session: &Session, options: &Options) -> Outcome {
     let read = exports::read(BufReader::new(decoded(input)), &mut |item| import.add(item));
     let finished = import.wait_until((0, 0));
     let Import { has_sent, stored, refused, .. } = import;
-    match read.map_err(|error| error.to_string()).and(finished) {
+    match read.map_err(|error| error.to_string()).and_then(|it| finished.map(|()| it)) {
         Err(error) if !has_sent => Err(format!("cannot import {path}: {error}").into()),
         Err(error) => Err(Failure::Unknown(format!("stopped after {stored} keys: {error}"))),
-        Ok(()) if refused > 0 => {
-            Err(Failure::ProblemFound(format!("imported {stored} keys, but not {refused} others")))
+        Ok(false) => Err(Failure::ProblemFound("the input is empty".to_string())),
+        Ok(true) if refused > 0 => {
+            Err(Failure::ProblemFound(format!("imported {stored} of {} keys", stored + refused)))
         }
-        Ok(()) => print(format!("imported {stored} keys")),
+        Ok(true) => print(format!("imported {stored} keys")),
     }
 }
 
@@ -90,6 +92,13 @@ impl Import {
                 Content::Text(text) if self.has_json_values => value_of(&text)?,
                 Content::Text(text) => text_value(&text),
             };
+            for (what, bytes, limit) in
+                [("key", key.len(), MAX_NAME_BYTES), ("value", value.get().len(), MAX_VALUE_BYTES)]
+            {
+                if bytes > limit {
+                    return Err(format!("the {what} has {bytes} bytes, and the limit is {limit}"));
+                }
+            }
             let ttl = ttl_seconds.map(Duration::try_from_secs_f64).transpose();
             let ttl = ttl.map_err(|_| "its ttl is not a number of seconds")?;
             let map = ttl.map_or(self.map.clone(), |ttl| self.map.expiring(ttl));
@@ -111,7 +120,8 @@ impl Import {
         warn(format!("cannot store {key:?}: {reason}"));
     }
 
-    /// Waits for the oldest writes, until the others are within these limits. Fails in an outage.
+    /// Waits for the oldest writes, until the others are within these limits. Fails in an outage, and if the
+    /// state is full.
     fn wait_until(&mut self, (count, bytes): (usize, usize)) -> Result<(), String> {
         while (self.pending.len() > count || self.pending_bytes > bytes)
             && let Some((key, size, put)) = self.pending.pop_front()
@@ -119,7 +129,7 @@ impl Import {
             self.pending_bytes -= size;
             match put.wait() {
                 Ok(_) => self.stored += 1,
-                Err(error @ (Error::Limit(_) | Error::Request(RequestError::TooLarge { .. }))) => {
+                Err(error @ Error::Request(RequestError::TooLarge { .. })) => {
                     self.refuse(&key, &error.to_string());
                 }
                 Err(error) => {

@@ -161,7 +161,7 @@ enum Command {
         /// The value as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
-        /// The value is a text, which needs no quotation marks
+        /// The value is a text instead of JSON, and needs no quotation marks
         #[arg(long)]
         text: bool,
         /// Remove the key after this time, unless it is written again

@@ -317,11 +317,11 @@ impl Remote {
         let reason = "the leader has just changed".to_string();
         let leader = leader.map(|it| (it.name, it.address));
         let leader = leader.ok_or(RequestError::Unavailable { reason })?;
-        read(Some(leader.clone())).map_err(|error| {
+        read(Some(leader.clone())).map_err(|_| {
             let (name, address) = &leader;
             let reason = format!(
-                "a backup needs the leader {name} at its own address {address}, because no other node \
-                 forwards the snapshot ({error}). Run the backup on a host that reaches this address"
+                "the leader {name} does not answer at {address}. A backup needs it, because no other node \
+                 forwards the snapshot. Run the backup on a host that reaches this address"
             );
             RequestError::Unavailable { reason }
         })?;

@@ -11,7 +11,7 @@ use super::journal::{refuse, report};
 
 /// Bytes that each map and each queue counts for its own tables. Part of the format.
 const STRUCTURE_BYTES: usize = 1280;
-/// Bytes beyond the limit that only held keys and published values may use. Part of the format.
+/// Bytes beyond the limit that only claims may use. Part of the format.
 const RESERVE_BYTES: usize = 16 << 20;
 /// The percentage of the limit from which the log warns, and the one below which it starts again.
 const WARNING_PERCENT: (usize, usize) = (80, 70);
@@ -20,6 +20,8 @@ const WARNING_PERCENT: (usize, usize) = (80, 70);
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Use {
     Data,
+    /// A transaction of a lock's owner may use half of the reserve, for its progress.
+    Fenced,
     /// A full queue must not end the registry or the singleton of another service.
     Claim,
 }
@@ -36,7 +38,11 @@ impl Shared {
     }
 
     pub(super) fn has_room(&self, added: usize, purpose: Use) -> bool {
-        let reserve = if purpose == Use::Claim && self.past.is_over() { RESERVE_BYTES } else { 0 };
+        let reserve = match purpose {
+            Use::Claim if self.past.is_over() => RESERVE_BYTES,
+            Use::Fenced if self.past.is_over() => RESERVE_BYTES / 2,
+            _ => 0,
+        };
         self.bytes() + added <= MAX_STATE_BYTES + reserve
     }
 
@@ -83,6 +89,12 @@ impl Shared {
                     "the shared structures use {percent} % of their {mebibytes} MiB, after which writes \
                      fail. {largest}"
                 ),
+            );
+        }
+        if percent < until && self.has_warned {
+            report(
+                Level::Warn,
+                format_args!("the shared structures have room again: they use {percent} %"),
             );
         }
         self.has_warned = percent >= if self.has_warned { until } else { from };

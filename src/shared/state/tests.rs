@@ -436,6 +436,9 @@ fn a_full_state_names_its_largest_structures_and_keeps_room_for_claims() {
         run(&mut state, Action::Claim { id: (0, number), target, holder: LEASE, label: None })
             .unwrap();
     }
+    let add = vec![Effect::Add { counter: "rounds".into(), amount: 1 }];
+    run(&mut state, Action::transaction(vec![HeldClaim { id: (0, 1), is_done: false }], add))
+        .unwrap();
     assert!(write(&mut state, "other", Some("1".into()), None).is_err());
     run(&mut state, Action::Cancel { queue: "mail".into(), id: None }).unwrap();
     assert!(state.bytes() < 3 << 20 && state.queues.large.0.is_empty());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::shared::format::{Effect, End, ExpectedVersion, HeldClaim, Outcome, Refusal, Text};
 
+use super::claims::Claim;
 use super::room::Use;
 use super::{Shared, counters, maps, queues};
 
@@ -37,13 +38,22 @@ impl Shared {
             let claim = self.claims.get(*id)?;
             Some(queues::cost_of_job(&claim.name, claim.job.as_ref()?))
         };
-        self.check_effects(&effects, done.iter().filter_map(job_cost).sum())?;
+        self.check_effects(
+            &effects,
+            done.iter().filter_map(job_cost).sum(),
+            self.purpose_of(claims, &effects),
+        )?;
         self.end_claims(done, End::Done);
         Ok(self.apply_effects(effects))
     }
 
     /// Fails if a counter would overflow, or if the result would not fit into the state.
-    fn check_effects(&self, effects: &[Effect], mut removed: usize) -> Result<(), Refusal> {
+    fn check_effects(
+        &self,
+        effects: &[Effect],
+        mut removed: usize,
+        purpose: Use,
+    ) -> Result<(), Refusal> {
         let (mut values, mut sums, mut added) = (BTreeMap::new(), BTreeMap::new(), 0);
         for effect in effects {
             match effect {
@@ -71,12 +81,22 @@ impl Shared {
             added += counters::cost_of(counter, sum);
             removed += counters::cost_of(counter, self.counters.get(counter));
         }
-        let is_held = |effect: &Effect| matches!(effect, Effect::Put { map, key, .. } if self.use_of_key(map, key) == Use::Claim);
-        self.check_room(
-            added,
-            removed,
-            if effects.iter().all(is_held) { Use::Claim } else { Use::Data },
-        )
+        self.check_room(added, removed, purpose)
+    }
+
+    fn purpose_of(&self, claims: &[HeldClaim], effects: &[Effect]) -> Use {
+        let is_for_held_key = |effect: &Effect| match effect {
+            Effect::Put { map, key, .. } => self.use_of_key(map, key) == Use::Claim,
+            _ => false,
+        };
+        let has_lock = claims.iter().filter_map(|it| self.claims.get(it.id)).any(Claim::owns_lock);
+        if effects.iter().all(is_for_held_key) {
+            Use::Claim
+        } else if has_lock && !effects.iter().any(|it| matches!(it, Effect::Push { .. })) {
+            Use::Fenced
+        } else {
+            Use::Data
+        }
     }
 
     fn apply_effects(&mut self, effects: Vec<Effect>) -> Outcome {
