@@ -9,13 +9,16 @@
 //!
 //! Three nodes run in processes of their own, on loopback, with their logs on disk. They have the
 //! default settings and `"tick_ms": 100`. The cases take turns, and the tables contain the medians of
-//! the rounds. A ratio is the median of the ratios in each round. `benches/peers/src/shared` compares
-//! the locks with those of other systems.
+//! the rounds. A ratio is the median of the ratios in each round. `benches/calls` measures the rates
+//! of the locks.
 
 mod load;
 mod member;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
+
+#[path = "../speed/median.rs"]
+mod median;
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -29,6 +32,7 @@ use lexopt::prelude::*;
 use serde_json::{Map, json};
 
 use crate::temp_dir::TempDir;
+use median::median;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The roles of the nodes at the start of each measurement.
@@ -144,30 +148,6 @@ impl Cluster {
     }
 }
 
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values = Vec::from_iter(values);
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
-fn print_lock_rates(cluster: &mut Cluster, rounds: usize, seconds: f64) -> Result<(), BoxError> {
-    let remote = SharedClient::remote(&cluster.remote);
-    let mut rates = Vec::new();
-    for _ in 0..rounds {
-        cluster.settle()?;
-        rates.push([
-            cluster.members[LEADER].ask("locks", seconds)?,
-            cluster.members[FOLLOWER].ask("locks", seconds)?,
-            member::lock_rate(&remote, Duration::from_secs_f64(seconds))?,
-        ]);
-    }
-    println!("uncontended lock and unlock   per second");
-    for (case, name) in ["at the leader", "at a follower", "remote client"].iter().enumerate() {
-        println!("{name:27} {:12.0}", median(rates.iter().map(|round| round[case])));
-    }
-    Ok(())
-}
-
 fn print_take_overs(cluster: &mut Cluster, rounds: usize) -> Result<(), BoxError> {
     println!("\nSIGKILL to the next owner      median ms      longest ms");
     for (owner, has_delay, name) in [
@@ -179,7 +159,7 @@ fn print_take_overs(cluster: &mut Cluster, rounds: usize) -> Result<(), BoxError
         let times = (0..rounds).map(|round| cluster.take_over_ms(owner, has_delay, round));
         let times = times.collect::<Result<Vec<_>, _>>()?;
         let longest = times.iter().copied().fold(0.0, f64::max);
-        println!("{name:27} {:12.0} {longest:15.0}", median(times.into_iter()));
+        println!("{name:27} {:12.0} {longest:15.0}", median(times));
     }
     Ok(())
 }
@@ -254,7 +234,6 @@ fn main() -> Result<(), BoxError> {
     if let Some(time) = busy {
         return load::beside_busy_threads(|| print_losses(&mut cluster, time));
     }
-    print_lock_rates(&mut cluster, rounds, seconds)?;
     print_take_overs(&mut cluster, rounds)?;
     print_writes(&mut cluster, rounds, seconds)
 }

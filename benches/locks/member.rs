@@ -25,7 +25,6 @@ pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
         let (request, number) = line.split_once(' ').ok_or("expected a request and a number")?;
         let mut answer = 0.0;
         match request {
-            "locks" => answer = lock_rate(&shared, Duration::from_secs_f64(number.parse()?))?,
             "writes" => answer = count_writes(&shared, Duration::from_secs_f64(number.parse()?))?,
             // The number 0 means without the lock delay.
             "acquire" => {
@@ -71,16 +70,6 @@ pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
         println!("{answer}");
     }
     Ok(())
-}
-
-/// Takes and releases a free lock for this time. Returns the pairs per second.
-pub fn lock_rate(shared: &SharedClient, time: Duration) -> Result<f64, BoxError> {
-    let (lock, start, mut count) = (shared.lock("free"), Instant::now(), 0);
-    while start.elapsed() < time {
-        lock.acquire().wait()?.release().wait()?;
-        count += 1;
-    }
-    Ok(f64::from(count) / start.elapsed().as_secs_f64())
 }
 
 /// Writes 1,000 keys in turn for this time. Returns the number of writes.

@@ -13,11 +13,7 @@
 //!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
 //!   --baseline FILE   another build of this benchmark, which is measured in turn with this one;
 //!                     may be repeated
-//!   --peers FILE      program of `benches/peers`: compares with openraft (TCP) and raft-rs (UDP)
-//!   --floor           compares with the same threads and messages without the Raft protocol
-//!   --tcp             compares with plain TCP streams to the two other hosts
-//!   --udp             compares with plain UDP streams to them, for values of 16 KB or more;
-//!                     with --sealed, also with encrypted streams
+//!   --peers FILE      program of `benches/peers`: compares with openraft over TCP
 //!   --sealed          encrypts the datagrams of kontiki and of the baseline, and compares with a
 //!                     cluster that does not
 //!   --machine         gives each node a state machine, and compares with a cluster without one
@@ -37,13 +33,9 @@
 //!                     --separate
 //!   --queue MS        with --mbit, drops packets that would have to wait longer (default: 20)
 //!   --duplex          with --mbit, each host sends at this rate through its own queue, so replies
-//!                     do not wait behind the data; kontiki's leader runs on the host that sends TCP
+//!                     do not wait behind the data; the leader runs on the first host
 //!   --congestion NAME congestion control of all TCP connections, for example cubic or bbr
-//!   --together        measures all systems at the same time, to show how they share the network
 //! ```
-//!
-//! A system has no result for values of a size that it does not support. raft-rs and the floor send
-//! datagrams of up to 60 KB, which the kernel splits into packets.
 //!
 //! By default, the client runs in the process of the leader. All systems run at the same time, and
 //! are measured in turn for several rounds, so that other load on the machine affects all of them.
@@ -79,21 +71,19 @@ mod busy_cores;
 #[path = "../speed/counter.rs"]
 mod counter;
 mod figures;
-#[path = "../speed/floor.rs"]
-mod floor;
 mod key_value;
 #[allow(dead_code, unused_imports)] // used by the other benchmarks
 #[path = "../speed/measure/mod.rs"]
 mod measure;
+#[path = "../speed/median.rs"]
+mod median;
 mod namespaces;
 mod node;
 mod production;
 mod report;
 mod snapshot;
-mod tcp;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
-mod udp;
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -104,7 +94,8 @@ use std::time::Duration;
 use lexopt::prelude::*;
 use serde_json::Value;
 
-use figures::{Figures, median, median_ratio};
+use figures::Figures;
+use median::median;
 use namespaces::{Conditions, LOSSLESS_PORT, NODES, Network, PORT};
 use node::Settings;
 use report::Report;
@@ -136,23 +127,13 @@ struct Options {
     baselines: Vec<PathBuf>,
     peers: Option<PathBuf>,
     production: bool,
-    floor: bool,
-    tcp: bool,
-    udp: bool,
     settings: Settings,
-    together: bool,
     busy: bool,
     conditions: Conditions,
     /// Number and port of the node to run in this process.
     node: Option<(usize, u16)>,
     /// Folder for the logs, if the node in this process runs the key-value store.
     data_dir: Option<PathBuf>,
-    /// Prefix of the network namespaces, if this process runs the floor.
-    floor_on: Option<String>,
-    /// Prefix of the network namespaces, if this process runs the TCP streams.
-    tcp_on: Option<String>,
-    /// Prefix of the network namespaces, if this process runs the UDP streams.
-    udp_on: Option<String>,
 }
 
 fn options() -> Result<Options, lexopt::Error> {
@@ -165,18 +146,11 @@ fn options() -> Result<Options, lexopt::Error> {
         baselines: Vec::new(),
         peers: None,
         production: false,
-        floor: false,
-        tcp: false,
-        udp: false,
         settings: Settings::default(),
-        together: false,
         busy: false,
         conditions: Conditions::default(),
         node: None,
         data_dir: None,
-        floor_on: None,
-        tcp_on: None,
-        udp_on: None,
     };
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
@@ -193,12 +167,6 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("production") => options.production = true,
             Long("data-dir") => options.data_dir = Some(args.value()?.into()),
             Long("ids") => options.settings.ids = true,
-            Long("floor") => options.floor = true,
-            Long("floor-on") => options.floor_on = Some(args.value()?.string()?),
-            Long("tcp") => options.tcp = true,
-            Long("tcp-on") => options.tcp_on = Some(args.value()?.string()?),
-            Long("udp") => options.udp = true,
-            Long("udp-on") => options.udp_on = Some(args.value()?.string()?),
             Long("sealed") => options.settings.sealed = true,
             Long("machine") => options.settings.machine = true,
             Long("inline") => (options.settings.machine, options.settings.inline) = (true, true),
@@ -222,26 +190,20 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("congestion") => {
                 options.conditions.tcp_congestion = Some(args.value()?.string()?);
             }
-            Long("together") => options.together = true,
             Long("node") => {
                 options.node = Some((args.value()?.parse()?, args.value()?.parse()?));
             }
             other => return Err(other.unexpected()),
         }
     }
-    let Conditions { loss_percent, delay, megabits, .. } = options.conditions;
-    if options.udp && (loss_percent > 0.0 || !delay.is_zero() || megabits.is_some()) {
-        return Err("--udp cannot be combined with --loss, --delay or --mbit".into());
-    }
     if options.data_dir.is_none() && options.settings.ids {
         return Err("unexpected --ids: --production measures without and with request ids".into());
     }
     let Settings { machine, on_follower, queries, one_down, .. } = options.settings;
-    let Options { floor, tcp, udp, together, .. } = options;
-    let others = [machine, on_follower, queries, one_down, floor, tcp, udp, together];
+    let others = [machine, on_follower, queries, one_down];
     if options.production && (others.contains(&true) || options.snapshot_mb.is_some()) {
         return Err("--production cannot be combined with --machine, --inline, --follower, \
-                    --queries, --one-down, --floor, --tcp, --udp, --together or --snapshot"
+                    --queries, --one-down or --snapshot"
             .into());
     }
     Ok(options)
@@ -267,15 +229,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             None => node::run(number, port, options.settings),
         };
     }
-    if let Some(namespaces) = &options.floor_on {
-        return node::run_floor(namespaces);
-    }
-    if let Some(namespaces) = &options.tcp_on {
-        return tcp::run(namespaces, options.together);
-    }
-    if let Some(namespaces) = &options.udp_on {
-        return udp::run(namespaces, options.settings.sealed);
-    }
     let network = match Network::new(&options.conditions) {
         Ok(network) => network,
         Err(reason) => {
@@ -298,32 +251,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         Some(logs) => start_production(&network, &options, logs.path())?,
         None => start_all(&network, &options)?,
     };
-    if options.together {
-        // Otherwise, a cluster would first measure its round trip behind the queue of the other
-        // systems, and would take more of the network in the first round.
-        for system in &mut systems {
-            system.begin(1, 2_048, 0.5)?;
-            system.finish(0.5)?;
-        }
-    }
     // Indexed by case and system.
     let mut figures = vec![vec![Vec::new(); systems.len()]; cases.len()];
-    let mut udp_shares = Vec::new();
     for round in 1..=options.rounds {
         for (case, &(size, k)) in cases.iter().enumerate() {
             eprint!("\rround {round} of {}: {k} x {size} B    ", options.rounds);
-            if options.together {
-                for system in &mut systems {
-                    system.begin(k, size, options.seconds)?;
-                }
-                udp_shares.extend(measure_udp_share(options.seconds));
-                for (system, figures) in systems.iter_mut().zip(&mut figures[case]) {
-                    // The hosts do not count the traffic of each system separately.
-                    let sent_bytes = f64::NAN;
-                    figures.push(Figures { sent_bytes, ..system.finish(options.seconds)? });
-                }
-                continue;
-            }
             for step in 0..systems.len() {
                 let system_index = (round + step) % systems.len();
                 let system = &mut systems[system_index];
@@ -339,27 +271,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Ok(());
     }
     print_table(&systems, &cases, &figures);
-    for (one, other) in [("udp", "tcp"), ("sealed udp", "udp")] {
-        print_ratios(&systems, &figures, one, other);
-    }
-    if !udp_shares.is_empty() {
-        println!("bytes of UDP relative to TCP: {:.2}", median(&udp_shares, |share| *share));
-    }
     Ok(())
-}
-
-/// Waits for a measurement of this duration, and returns the bytes of UDP relative to those of TCP.
-/// Returns `None` if the relay carries no TCP. Commits would not show the share, because they do
-/// not depend on the slowest follower.
-fn measure_udp_share(seconds: f64) -> Option<f64> {
-    let relayed_after = |seconds| {
-        std::thread::sleep(Duration::from_secs_f64(seconds));
-        namespaces::relayed_bytes()
-    };
-    // The warm-up takes a fifth of the time.
-    let ([udp_before, tcp_before], [udp, tcp]) =
-        (relayed_after(seconds / 5.0), relayed_after(seconds));
-    (tcp > tcp_before).then(|| (udp - udp_before) as f64 / (tcp - tcp_before) as f64)
 }
 
 fn measure_snapshot(options: &Options, megabytes: usize) -> Result<(), Box<dyn Error>> {
@@ -369,11 +281,11 @@ fn measure_snapshot(options: &Options, megabytes: usize) -> Result<(), Box<dyn E
         "snapshot of {megabytes} MB: {:.2} s, and the client keeps {:.2} of its rate\n\
          plain TCP copy: {:.2} s, and the client keeps {:.2} of its rate\n\
          speed of the snapshot relative to the copy: {:.2}",
-        median(&rounds, |round| round.snapshot.seconds),
-        median(&rounds, |round| round.snapshot.rate_kept),
-        median(&rounds, |round| round.copy.seconds),
-        median(&rounds, |round| round.copy.rate_kept),
-        median(&rounds, |round| round.copy.seconds / round.snapshot.seconds)
+        median(rounds.iter().map(|round| round.snapshot.seconds)),
+        median(rounds.iter().map(|round| round.snapshot.rate_kept)),
+        median(rounds.iter().map(|round| round.copy.seconds)),
+        median(rounds.iter().map(|round| round.copy.rate_kept)),
+        median(rounds.iter().map(|round| round.copy.seconds / round.snapshot.seconds))
     );
     Ok(())
 }
@@ -416,34 +328,10 @@ fn start_all(network: &Network, options: &Options) -> Result<Vec<System>, Box<dy
         let settings = Settings { one_down: false, ..options.settings };
         systems.push(start("all up", &own, settings)?);
     }
-    if options.floor {
-        let mut command = Command::new(&own);
-        command.args(["--floor-on", &network.namespaces()]);
-        systems.push(System::spawn("floor", vec![command])?);
-    }
-    if options.tcp {
-        let mut command = Command::new(&own);
-        command.args(["--tcp-on", &network.namespaces()]);
-        command.args(options.together.then_some("--together"));
-        systems.push(System::spawn("tcp", vec![command])?);
-    }
-    let mut start_udp = |name, args: &[&str]| {
-        let mut command = Command::new(&own);
-        command.args(["--udp-on", &network.namespaces()]).args(args);
-        System::spawn(name, vec![command]).map(|system| systems.push(system))
-    };
-    if options.udp {
-        start_udp("udp", &[])?;
-    }
-    if options.udp && options.settings.sealed {
-        start_udp("sealed udp", &["--sealed"])?;
-    }
-    for name in ["openraft/tcp", "raft-rs/udp"] {
-        if let Some(program) = &options.peers {
-            let mut command = Command::new(program);
-            command.args(["hosts", name, &network.namespaces()]);
-            systems.push(System::spawn(name, vec![command])?);
-        }
+    if let Some(program) = &options.peers {
+        let mut command = Command::new(program);
+        command.args(["hosts", "openraft/tcp", &network.namespaces()]);
+        systems.push(System::spawn("openraft/tcp", vec![command])?);
     }
     Ok(systems)
 }
@@ -613,27 +501,21 @@ fn print_table(systems: &[System], cases: &[(usize, usize)], figures: &[Vec<Vec<
         let traffic = |figures: &Figures| figures.sent_bytes / size as f64;
         print!("{size:>8} B {k:>12}");
         let first = &case_figures[0];
-        print!(" {:>16.0} {:>11.2}", median(first, rate), median(first, cpu_us));
-        print!(" {:>7.2}", median(first, traffic));
+        print!(
+            " {:>16.0} {:>11.2}",
+            median(first.iter().map(rate)),
+            median(first.iter().map(cpu_us))
+        );
+        print!(" {:>7.2}", median(first.iter().map(traffic)));
         for other in &case_figures[1..] {
             let rounds: Vec<_> = first.iter().zip(other).collect();
-            let ratio =
-                |select: fn(&Figures) -> f64| median(&rounds, |(a, b)| select(a) / select(b));
-            print!(" {:>9.0} x{:>5.2}", median(other, rate), ratio(rate));
-            print!(" {:>5.1} x{:>4.2}", median(other, cpu_us), ratio(cpu_us));
-            print!(" {:>7.2}", median(other, traffic));
+            let ratio = |select: fn(&Figures) -> f64| {
+                median(rounds.iter().map(|(a, b)| select(a) / select(b)))
+            };
+            print!(" {:>9.0} x{:>5.2}", median(other.iter().map(rate)), ratio(rate));
+            print!(" {:>5.1} x{:>4.2}", median(other.iter().map(cpu_us)), ratio(cpu_us));
+            print!(" {:>7.2}", median(other.iter().map(traffic)));
         }
         println!();
     }
-}
-
-/// Prints the rate of one system relative to another for each case, if both were measured.
-fn print_ratios(systems: &[System], figures: &[Vec<Vec<Figures>>], one: &str, other: &str) {
-    let position = |name| systems.iter().position(|system| system.name == name);
-    let Some((one_index, other_index)) = position(one).zip(position(other)) else { return };
-    print!("{one} relative to {other}:");
-    for case_figures in figures {
-        print!(" {:.2}", median_ratio(&case_figures[one_index], &case_figures[other_index]));
-    }
-    println!();
 }

@@ -164,14 +164,6 @@ fn start_relay(_: &str, _: &Conditions) -> Result<(), String> {
     Err("a delay or a limited rate requires Linux".to_string())
 }
 
-/// Returns how many bytes of UDP and of TCP the relay has delivered.
-pub fn relayed_bytes() -> [u64; 2] {
-    #[cfg(target_os = "linux")]
-    return relay::delivered_bytes();
-    #[cfg(not(target_os = "linux"))]
-    [0, 0]
-}
-
 /// Returns how many bytes all nodes have sent, including the headers of their packets.
 pub fn sent_bytes() -> io::Result<u64> {
     /// The counters of received packets come first.

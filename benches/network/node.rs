@@ -1,7 +1,5 @@
-//! The process of one node. The client runs in the process of the leader or of a follower. The
-//! floor runs all of its nodes in one process.
+//! The process of one node. The client runs in the process of the leader or of a follower.
 
-use std::collections::HashMap;
 use std::error::Error;
 use std::thread;
 use std::time::Duration;
@@ -10,15 +8,11 @@ use kontiki::{Config, Pending, RaftNode, Request};
 use serde_json::{Value, json};
 
 use crate::counter;
-use crate::floor::Floor;
 use crate::measure::{Client, closed_loop, hosts};
 use crate::namespaces::{NODES, address};
 
 /// The secret of encrypted clusters.
 const SECRET: &str = "5f10c3a94e77b2d806f1aa3c9be4d265708192a3b4c5d6e7f8091a2b3c4d5e6f";
-
-/// Maximum length of a value for the floor, so that each value fits into a datagram.
-const MAX_FLOOR_VALUE_BYTES: usize = 50_000;
 
 /// The node that is stopped with `Settings::one_down`.
 const STOPPED_NODE: usize = NODES - 1;
@@ -142,16 +136,4 @@ pub fn wait_for_leader(node: &RaftNode, settings: Settings) -> usize {
             _ => thread::sleep(Duration::from_millis(1)),
         }
     }
-}
-
-/// Runs all nodes of the floor in this process until its input ends.
-pub fn run_floor(namespaces: &str) -> Result<(), Box<dyn Error>> {
-    hosts::use_namespaces(namespaces);
-    let mut floors = HashMap::new();
-    hosts::serve(|k, size, seconds| {
-        (size <= MAX_FLOOR_VALUE_BYTES).then(|| {
-            let floor = floors.entry(size).or_insert_with(|| Floor::start(NODES - 1, size, None));
-            closed_loop(&mut floor.client(), k, seconds)
-        })
-    })
 }

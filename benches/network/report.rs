@@ -1,6 +1,7 @@
 //! The table of `--production`.
 
-use crate::figures::{Figures, median, median_ratio};
+use crate::figures::{Figures, median_ratio};
+use crate::median::median;
 
 /// The results of all rounds.
 pub struct Report<'a> {
@@ -24,10 +25,10 @@ impl Report<'_> {
             for (name, rounds) in self.systems.iter().zip(case) {
                 print!(
                     "{size:>8} B {k:>11}  {name:<14} {:>9.0} {:>8.2} {:>8.2} {:>7.1}",
-                    median(rounds, |round| round.commits_per_second),
-                    median(rounds, |round| round.p50_us / 1e3),
-                    median(rounds, |round| round.p99_us / 1e3),
-                    median(rounds, |round| round.cpu_us),
+                    median(rounds.iter().map(|round| round.commits_per_second)),
+                    median(rounds.iter().map(|round| round.p50_us / 1e3)),
+                    median(rounds.iter().map(|round| round.p99_us / 1e3)),
+                    median(rounds.iter().map(|round| round.cpu_us)),
                 );
                 for (other, other_rounds) in self.systems.iter().zip(case) {
                     print!("{:>1$.2}", median_ratio(rounds, other_rounds), other.len() + 4);

@@ -22,6 +22,9 @@ mod process;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
 
+#[path = "../speed/median.rs"]
+mod median;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -33,6 +36,7 @@ use kontiki::BoxError;
 use lexopt::prelude::*;
 use serde_json::json;
 
+use median::median;
 use node::Cost;
 use temp_dir::TempDir;
 
@@ -82,18 +86,13 @@ fn compare(folder: &Path, case: &'static str, size: u64, rounds: u32) -> Result<
     for (row, columns) in rows {
         print!("  {row:<28}");
         for field in 0..3 {
-            let [small, large] = columns.each_ref().map(|costs| median(costs, field));
+            let [small, large] =
+                columns.each_ref().map(|costs| median(costs.iter().map(|cost| cost[field])));
             print!("{small:>11.1}{large:>8.1}{:>8.1}", large / small);
         }
         println!();
     }
     Ok(())
-}
-
-fn median(costs: &[Cost], field: usize) -> f64 {
-    let mut values: Vec<f64> = costs.iter().map(|cost| cost[field]).collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 /// The files and the address of a stopped cluster.

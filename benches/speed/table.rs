@@ -11,6 +11,7 @@ use lexopt::prelude::*;
 use serde_json::Value;
 
 use crate::busy_cores;
+use crate::median::median;
 use crate::ours::NAME;
 
 /// A measurement, and the systems for which it runs.
@@ -26,14 +27,8 @@ struct Case {
     quick: bool,
 }
 
-const FLOOR: &[&str] = &["floor", NAME];
-/// All systems, including the floor.
-const ALL: &[&str] =
-    &["floor", NAME, "openraft/tcp", "raft-rs/udp", "openraft/memory", "raft-rs/channels"];
-const ALL_BUT_FLOOR: &[&str] = ALL.split_at(1).1;
+const ALL: &[&str] = &[NAME, "openraft/tcp", "openraft/memory"];
 const OURS: &[&str] = &[NAME];
-/// Systems that store their logs on disk.
-const DURABLE: &[&str] = &["floor", NAME, "etcd"];
 
 const fn case(
     rows: &'static [(&'static str, &'static str)],
@@ -77,8 +72,8 @@ const CASES: &[Case] = &[
     case(&[("16,384 outstanding", "per_s")], "load --k 16384", ALL),
     case(&[("1,024 outstanding, 1 KB", "per_s")], "load --k 1024 --size 1024", ALL).quick(),
     case(&[("64 blocking threads", "per_s")], "threads --k 64", ALL).quick(),
-    case(&[("five nodes, 1,024 outstanding", "per_s")], "load --k 1024 --nodes 5", FLOOR),
-    case(&[("nine nodes, 1,024 outstanding", "per_s")], "load --k 1024 --nodes 9", FLOOR),
+    case(&[("five nodes, 1,024 outstanding", "per_s")], "load --k 1024 --nodes 5", OURS),
+    case(&[("nine nodes, 1,024 outstanding", "per_s")], "load --k 1024 --nodes 9", OURS),
     case(&[("state machine, one client", "p50_us")], "load --k 1 --machine", OURS),
     case(&[("    inline", "p50_us")], "load --k 1 --inline", OURS),
     case(&[("state machine, 64 outstanding", "per_s")], "load --k 64 --machine", OURS),
@@ -89,10 +84,10 @@ const CASES: &[Case] = &[
     case(&[("    typed, request ids", "per_s")], "load --k 1024 --typed 1 --ids", OURS),
     case(&[("queries, one client", "p50_us")], "queries --k 1", OURS),
     case(&[("queries, 1,024 outstanding", "per_s")], "queries --k 1024", OURS),
-    case(&[("on disk, one client", "p50_us")], "load --k 1", DURABLE).durable().quick(),
-    case(&[("on disk, 64 outstanding", "per_s")], "load --k 64", DURABLE).durable().quick(),
-    case(&[("on disk, 1,024 outstanding", "per_s")], "load --k 1024", DURABLE).durable().quick(),
-    case(&[("time to replace the leader", "ms")], "failover", ALL_BUT_FLOOR),
+    case(&[("on disk, one client", "p50_us")], "load --k 1", OURS).durable().quick(),
+    case(&[("on disk, 64 outstanding", "per_s")], "load --k 64", OURS).durable().quick(),
+    case(&[("on disk, 1,024 outstanding", "per_s")], "load --k 1024", OURS).durable().quick(),
+    case(&[("time to replace the leader", "ms")], "failover", ALL),
     case(
         &[
             ("idle, CPU", "cpu_pct"),
@@ -102,7 +97,7 @@ const CASES: &[Case] = &[
         "idle",
         ALL,
     ),
-    case(&[("memory per 64 B entry and node", "bytes_per_entry_node")], "mem", ALL_BUT_FLOOR),
+    case(&[("memory per 64 B entry and node", "bytes_per_entry_node")], "mem", ALL),
     case(&[("catch up 100,000 entries", "ms")], "catchup --entries 100000", OURS),
     case(&[("read 1,000,000 entries of 32 B", "ms")], "recovery", OURS).durable(),
 ];
@@ -124,14 +119,12 @@ struct TableOptions {
 struct Programs {
     own: PathBuf,
     peers: Option<PathBuf>,
-    has_etcd: bool,
 }
 
 impl Programs {
     fn of(&self, system: &str) -> Option<&Path> {
         match system {
-            "floor" | NAME => Some(&self.own),
-            "etcd" if !self.has_etcd => None,
+            NAME => Some(&self.own),
             _ => self.peers.as_deref(),
         }
     }
@@ -193,12 +186,8 @@ type Figures = (f64, f64, f64);
 
 fn figures(mut seen: Vec<f64>) -> Option<Figures> {
     seen.sort_by(f64::total_cmp);
-    let middle = seen.len() / 2;
-    let median = match seen.len() % 2 {
-        0 => (seen.get(middle)? + seen.get(middle.checked_sub(1)?)?) / 2.0,
-        _ => *seen.get(middle)?,
-    };
-    Some((median, *seen.first()?, *seen.last()?))
+    let (least, most) = (*seen.first()?, *seen.last()?);
+    Some((median(seen), least, most))
 }
 
 /// Measured values by case, field and system.
@@ -220,11 +209,7 @@ pub fn print() -> Result<(), Box<dyn Error>> {
     if let Some(program) = &options.baseline {
         return baseline::compare(program, &chosen, &options);
     }
-    let has_etcd = Command::new("etcd").arg("--version").output().is_ok();
-    if peers.is_some() && !has_etcd {
-        eprintln!("etcd is not installed, continuing without it");
-    }
-    let programs = Programs { own: std::env::current_exe()?, peers, has_etcd };
+    let programs = Programs { own: std::env::current_exe()?, peers };
     let mut seen = Seen::new();
     for round in 1..=options.rounds {
         for (case_index, case) in chosen.iter().enumerate() {
@@ -263,16 +248,11 @@ The rows show the median for kontiki with the minimum and maximum, then the medi
 system and the ratio of kontiki to it. Unless noted, there are three nodes with their state in
 memory, values have 64 bytes, and the client runs in the process of the leader. A request is
 answered when a majority has the value and the leader has applied it.
-The floor shows the limit that this machine sets: it uses the same threads and sockets as kontiki,
-without the Raft protocol.
-Differences: instead of sockets, openraft/memory uses function calls, and raft-rs/channels uses
-channels between threads. openraft is async and uses tokio. A client of kontiki or the floor polls
-for up to 0.4 ms before it blocks, if its last reply arrived within this time. For the other
-systems, short trials determine whether polling or blocking immediately is faster. All programs are
-built with link-time optimization. kontiki applies each command at most once, and the other
-libraries leave this to their users. etcd runs as three server processes, and stores its keys in a
-database on disk. All systems use their default timers, except for raft-rs, which has none and runs
-with a tick of 100 ms as in its example.
+Differences: instead of sockets, openraft/memory uses function calls. openraft is async and uses
+tokio. A client of kontiki polls for up to 0.4 ms before it blocks, if its last reply arrived within
+this time. For the other systems, short trials determine whether polling or blocking immediately is
+faster. All programs are built with link-time optimization. kontiki applies each command at most
+once, and openraft leaves this to its users. All systems use their default timers.
 ";
 
 fn run(

@@ -1,11 +1,11 @@
 """What locks, jobs and held keys have in common."""
 
 import contextlib
-import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Generic, TypeVar
 
 from . import _native, _runtime
+from ._native import decode
 from .endless import Endless
 from .errors import Forked, Lost, RequestError
 from .pending import Pending
@@ -34,10 +34,14 @@ class _Claim:
 
     def lost(self) -> Pending[None]:
         """Ends when `is_held` becomes false. Stop the work then."""
-        return Pending(self._claim.lost(), json.loads)
+        return Pending(self._claim.lost(), decode)
 
     def _finish(self) -> Pending[None]:
-        return Pending(self._claim.finish(), json.loads)
+        return Pending(self._claim.finish(), decode)
+
+    def _finish_block(self) -> Pending[None] | None:
+        """Returns what the end of `with` must wait for."""
+        return self._finish()
 
     def __enter__(self: C) -> C:
         return self
@@ -45,7 +49,8 @@ class _Claim:
     def __exit__(self, kind: object, error: object = None, *rest: object) -> None:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
-                self._finish().wait()
+                if (end := self._finish_block()) is not None:
+                    end.wait()
         self._give_up(error)
 
     def _give_up(self, error: object) -> None:
@@ -58,7 +63,8 @@ class _Claim:
     async def __aexit__(self, kind: object, error: object = None, *rest: object) -> None:
         if kind is None and not self._has_transaction and not self._claim.has_ended():
             with self._ending():
-                await self._finish()
+                if (end := self._finish_block()) is not None:
+                    await end
         self._give_up(error)
 
     @contextlib.contextmanager

@@ -1,8 +1,7 @@
 """Counters."""
 
-import json
-
 from . import _native
+from ._native import decode
 from .pending import Pending
 
 
@@ -15,10 +14,10 @@ class Counter:
 
     def add(self, amount: int = 1) -> Pending[int]:
         """Returns the new value."""
-        return Pending(self._client.add(self.name, amount), json.loads)
+        return Pending(self._client.add(self.name, amount), decode)
 
     def set(self, value: int) -> Pending[None]:
-        return Pending(self._client.set(self.name, value), json.loads)
+        return Pending(self._client.set(self.name, value), decode)
 
     def get(self) -> Pending[int]:
-        return Pending(self._client.count(self.name), json.loads)
+        return Pending(self._client.count(self.name), decode)

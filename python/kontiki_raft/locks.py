@@ -1,11 +1,11 @@
 """Locks with fencing tokens."""
 
 import asyncio
-import json
 import threading
 from typing import Any, NamedTuple
 
 from . import _native, _runtime
+from ._native import decode
 from .claims import Terms, _Claim
 from .errors import Lost
 from .pending import Pending, _PendingClaim
@@ -31,7 +31,7 @@ class Owner(_Owner):
 def owner_of(fields: list[Any]) -> Owner:
     token, member, label, value, held_for = fields
     owner = Owner(token, member)
-    owner.label, owner.value = label, value and json.loads(value)
+    owner.label, owner.value = label, value and decode(value)
     owner.held_for = held_for
     return owner
 
@@ -106,7 +106,7 @@ class Lock:
 
     def break_lock(self, token: int) -> Pending[bool]:
         """Takes the lock from the owner with this token. The result is false for another token."""
-        return Pending(self._client.break_lock(self.name, token), json.loads)
+        return Pending(self._client.break_lock(self.name, token), decode)
 
     def _guard(self, claim: _native.Claim, caller: object) -> Guard:
         guard = Guard(claim)
@@ -143,5 +143,5 @@ def _caller() -> object:
 
 
 def _optional_owner(text: str) -> Owner | None:
-    fields = json.loads(text)
+    fields = decode(text)
     return owner_of(fields) if fields else None

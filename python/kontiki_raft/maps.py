@@ -1,13 +1,12 @@
 """Maps, their watches, and held keys."""
 
 import contextlib
-import json
 import sys
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from . import _native, _runtime
-from ._native import encode_stored
+from ._native import decode, encode_stored
 from ._step import MAX_STEPS, _Step
 from ._typing import V
 from .claims import Terms, _Claim
@@ -110,15 +109,15 @@ class Prefix(Mapping[str, V]):
 
     def count(self) -> Pending[int]:
         """Returns the number of keys, without reading them."""
-        return Pending(self._client.count_keys(self.name, self._prefix), json.loads)
+        return Pending(self._client.count_keys(self.name, self._prefix), decode)
 
     def times_left(self) -> Pending[dict[str, float]]:
         """Returns the seconds that each expiring key has left."""
-        return Pending(self._client.times_left(self.name, self._prefix), json.loads)
+        return Pending(self._client.times_left(self.name, self._prefix), decode)
 
     def remove_all(self) -> Pending[int]:
         """Removes all these keys in one command. Returns their number."""
-        return Pending(self._client.remove_all(self.name, self._prefix), json.loads)
+        return Pending(self._client.remove_all(self.name, self._prefix), decode)
 
     def changes_since(self, version: int, key: str | None = None) -> Pending[Changes[V]]:
         """Waits for changes of all keys or one key. Version 0 returns everything at once."""
@@ -199,25 +198,25 @@ class Map(Prefix[V], MutableMapping[str, V]):
     def put(self, key: str, value: V) -> Pending[int]:
         """Returns the new version."""
         call = self._client.put(self.name, key, encode_stored(value, "value"), self._ttl)
-        return Pending(call, json.loads)
+        return Pending(call, decode)
 
     def compare_and_set(self, key: str, version: int | None, value: V) -> Pending[int | None]:
         """Writes if the key has this version, or is absent for `None`. Returns the new version."""
         text = encode_stored(value, "value")
         call = self._client.compare_and_set(self.name, key, version, text, self._ttl)
-        return Pending(call, json.loads)._for_caller(blocks_if_unused=False)
+        return Pending(call, decode)._for_caller(blocks_if_unused=False)
 
     def remove(self, key: str, version: int | None = None) -> Pending[bool]:
         """Removes the key, if it has this version. Returns whether it did."""
-        return Pending(self._client.remove(self.name, key, version), json.loads)
+        return Pending(self._client.remove(self.name, key, version), decode)
 
     def time_left(self, key: str) -> Pending[float | None]:
         """Returns the seconds until a key expires, or `None` if it does not or is missing."""
-        return Pending(self._client.time_left(self.name, key), json.loads)
+        return Pending(self._client.time_left(self.name, key), decode)
 
     def renew(self, key: str, ttl: float) -> Pending[bool]:
         """Lets a key expire after `ttl` seconds, and wakes no watcher. False if it is missing."""
-        return Pending(self._client.renew(self.name, key, ttl), json.loads)
+        return Pending(self._client.renew(self.name, key, ttl), decode)
 
     def hold(self, key: str, value: V) -> Pending[HeldKey]:
         """Sets a key that ends with its guard or its process. A long outage ends it, too.
@@ -305,11 +304,11 @@ class Map(Prefix[V], MutableMapping[str, V]):
 
 
 def _versioned(text: str) -> Versioned[Any] | None:
-    found = json.loads(text)
+    found = decode(text)
     return Versioned(*found) if found else None
 
 
 def _changes(text: str) -> Changes[Any]:
-    version, is_complete, changed, removed = json.loads(text)
+    version, is_complete, changed, removed = decode(text)
     changed = {key: Versioned(*found) for key, found in changed.items()}
     return Changes(version, is_complete, changed, removed)

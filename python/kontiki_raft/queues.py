@@ -2,7 +2,6 @@
 
 import asyncio
 import dis
-import json
 import sys
 from collections.abc import Coroutine
 from dataclasses import dataclass
@@ -11,7 +10,7 @@ from typing import Any, Generic, Literal
 from weakref import ref
 
 from . import _native, _runtime
-from ._native import encode_stored
+from ._native import decode, encode_stored
 from ._typing import V
 from .claims import _Claim
 from .endless import Endless
@@ -27,7 +26,7 @@ class Job(_Claim, Generic[V]):
 
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
-        self.value: V = json.loads(claim.job)
+        self.value: V = decode(claim.job)
         self.attempt: int = claim.number
 
     def done(self) -> Pending[None]:
@@ -35,15 +34,21 @@ class Job(_Claim, Generic[V]):
 
     def put_back(self) -> Pending[None]:
         """Returns the job without a failed attempt, as a clean exit in `with` does."""
-        return Pending(self._claim.put_back(), json.loads)
+        return Pending(self._claim.put_back(), decode)
 
     def fail(self, reason: object) -> Pending[None]:
         """Returns the job after a failed attempt, as an exception in `with` does."""
-        return Pending(self._claim.fail(_text_of(reason), None), json.loads)
+        return Pending(self._claim.fail(_text_of(reason), None), decode)
 
     def retry_after(self, seconds: float, reason: object) -> Pending[None]:
         """Like `fail`, with this delay instead of that of the queue."""
-        return Pending(self._claim.fail(_text_of(reason), seconds), json.loads)
+        return Pending(self._claim.fail(_text_of(reason), seconds), decode)
+
+    def _finish_block(self) -> Pending[None] | None:
+        if self._name_in_loop is None:
+            return self._finish()
+        self._claim.finish_at_once()  # the next job arrives in the same round trip
+        return None
 
     def _give_up(self, error: object) -> None:
         is_exit = isinstance(error, SystemExit) and error.code in _CLEAN_CODES
@@ -116,7 +121,8 @@ class _Jobs(Endless[Job[V]]):
 class Queue(Generic[V]):
     """`for` and `async for` take jobs without end, also after an outage.
 
-    In such a loop, `with job` logs that its job was lost, instead of raising `Lost`.
+    In such a loop, `with job` logs that its job was lost, instead of raising `Lost`, and does
+    not wait for the cluster.
     """
 
     def __init__(
@@ -136,12 +142,12 @@ class Queue(Generic[V]):
 
     def push(self, job: V) -> Pending[int]:
         """Returns the id of the job."""
-        return Pending(self._client.push(self.name, encode_stored(job, "job")), json.loads)
+        return Pending(self._client.push(self.name, encode_stored(job, "job")), decode)
 
     def push_after(self, seconds: float, job: V) -> Pending[int]:
         """Stores the job at once, and appends it after this time."""
         text = encode_stored(job, "job")
-        return Pending(self._client.push_after(self.name, seconds, text), json.loads)
+        return Pending(self._client.push_after(self.name, seconds, text), decode)
 
     def take(self) -> Pending[Job[V]]:
         return self._take(None)._for_caller(blocks_if_unused=False)
@@ -157,7 +163,7 @@ class Queue(Generic[V]):
 
     def waiting(self) -> Pending[int]:
         """Returns the number of jobs that wait for a worker or for the end of a delay."""
-        return Pending(self._client.waiting(self.name), json.loads)
+        return Pending(self._client.waiting(self.name), decode)
 
     def jobs(
         self, state: Literal["waiting", "delayed", "running"], after: int = 0
@@ -167,11 +173,11 @@ class Queue(Generic[V]):
 
     def cancel(self, id: int) -> Pending[bool]:
         """Removes a job in any state. The result is false if there is no such job."""
-        return Pending(self._client.cancel(self.name, id), json.loads)
+        return Pending(self._client.cancel(self.name, id), decode)
 
     def clear(self) -> Pending[int]:
         """Cancels all jobs, also those that were set aside. Returns their number."""
-        return Pending(self._client.clear(self.name), json.loads)
+        return Pending(self._client.clear(self.name), decode)
 
     def set_aside(self) -> Pending[list[SetAsideJob]]:
         """Returns the jobs that have failed their last attempt."""
@@ -179,11 +185,11 @@ class Queue(Generic[V]):
 
     def retry(self, id: int) -> Pending[bool]:
         """Appends a job that was set aside. The result is false if there is no such job."""
-        return Pending(self._client.retry(self.name, id), json.loads)
+        return Pending(self._client.retry(self.name, id), decode)
 
     def discard(self, id: int) -> Pending[bool]:
         """Removes a job that was set aside. The result is false if there is no such job."""
-        return Pending(self._client.discard(self.name, id), json.loads)
+        return Pending(self._client.discard(self.name, id), decode)
 
     def __iter__(self) -> Endless[Job[V]]:
         timeout = self._client.timeout
@@ -194,12 +200,17 @@ class Queue(Generic[V]):
         return self.__iter__()
 
 
-def _set_aside(text: str) -> list[SetAsideJob]:
-    return [SetAsideJob(id, count, json.loads(job), it) for id, count, job, it in json.loads(text)]
+def _set_aside(output: tuple[str, list[str]]) -> list[SetAsideJob]:
+    return [SetAsideJob(*it) for it in _fields_of(*output)]
 
 
-def _listed(text: str) -> list[ListedJob]:
-    return [ListedJob(id, count, json.loads(job), *it) for id, count, job, *it in json.loads(text)]
+def _listed(output: tuple[str, list[str]]) -> list[ListedJob]:
+    return [ListedJob(*it) for it in _fields_of(*output)]
+
+
+def _fields_of(fields: str, values: list[str]) -> list[tuple[Any, ...]]:
+    jobs = zip(decode(fields), values, strict=True)
+    return [(id, attempts, decode(value), *rest) for (id, attempts, *rest), value in jobs]
 
 
 def _text_of(reason: object) -> str:

@@ -2,11 +2,11 @@
 
 import asyncio
 import contextlib
-import json
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 
 from . import _native, _runtime
+from ._native import decode
 from .errors import Lost, RequestError
 from .locks import Guard
 from .pending import Pending, _PendingClaim
@@ -25,7 +25,7 @@ class Shard(Guard):
 
     def wanted_back(self) -> Pending[None]:
         """Ends when `is_wanted_back` becomes true."""
-        return Pending(self._claim.wanted_back(), json.loads)
+        return Pending(self._claim.wanted_back(), decode)
 
 
 class _PendingShard(_PendingClaim[Shard]):

@@ -1,13 +1,12 @@
 """Opens the maps, counters, queues and locks of nodes with the shared structures."""
 
 import builtins
-import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from . import _native
-from ._native import encode_stored
+from ._native import decode, encode_stored
 from .counters import Counter
 from .locks import Lock, Owner, owner_of
 from .maps import Map
@@ -84,7 +83,7 @@ class SharedClient:
 
         Raises `CloseError` if a write of this client has failed, and its result was dropped.
         """
-        return Pending(self._client.flush(), json.loads)._for_caller(blocks_if_unused=True)
+        return Pending(self._client.flush(), decode)._for_caller(blocks_if_unused=True)
 
     def map(self, name: str, ttl: float | None = None) -> Map[Any]:
         """With `ttl`, the keys that this object writes expire after so many seconds."""
@@ -117,7 +116,7 @@ class SharedClient:
 
     def list(self) -> Pending[builtins.list[Structure]]:
         """Returns all structures that are in use, by kind and name."""
-        return Pending(self._client.list(), lambda text: [*map(_structure, json.loads(text))])
+        return Pending(self._client.list(), lambda text: [*map(_structure, decode(text))])
 
 
 def _structure(fields: dict[str, Any]) -> Structure:

@@ -1,11 +1,10 @@
 """Transactions over maps, counters and queues."""
 
-import json
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from . import _native
-from ._native import encode_stored
+from ._native import decode, encode_stored
 from ._step import _Step
 from ._typing import V
 from .counters import Counter
@@ -91,7 +90,7 @@ class Transaction:
         self._reminder.dismiss()
         self._is_sent = True
         call = self._client.commit(self._claims, self._steps)
-        return Pending(call, lambda text: Committed(*json.loads(text)))
+        return Pending(call, lambda text: Committed(*decode(text)))
 
     def _with(self, step: _Step) -> "Transaction":
         self._steps.append(step)

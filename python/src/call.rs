@@ -25,6 +25,8 @@ pub enum Output {
     Json(String),
     /// An index, a term, and JSON text.
     Reply(u64, u64, String),
+    /// The JSON text of the other fields of each job, and that of its value.
+    Jobs(String, Vec<String>),
     Claim(Claim),
 }
 

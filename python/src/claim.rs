@@ -112,6 +112,12 @@ impl Claim {
         })
     }
 
+    /// Reports a job as done, without waiting.
+    fn finish_at_once(&self) -> Result<(), Failure> {
+        let Some((Held::Job(job), _client)) = self.take()? else { return Err(has_ended()) };
+        Ok(job.finish()?)
+    }
+
     /// Releases the lock or the key, or returns the job to its queue, without waiting.
     fn abandon(&self) -> Result<(), Failure> {
         self.take().map(drop)

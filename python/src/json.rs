@@ -1,15 +1,32 @@
-//! Writes Python values as JSON, and refuses those that `json.loads` would not return unchanged.
+//! Converts Python values to JSON and back, and refuses those that would not return unchanged.
 
 use std::collections::HashSet;
 
+use jiter::{PythonParse, StringCacheMode, map_json_error};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use serde::Serialize;
 
 /// serde_json reads at most 128 levels.
 const MAX_DEPTH: usize = 100;
 /// A reader in Rust would give such keys a special meaning.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
+
+/// Decodes a result of a structure. Equal keys share one object.
+#[pyfunction]
+pub fn decode<'py>(py: Python<'py>, text: &str) -> PyResult<Bound<'py, PyAny>> {
+    let parser = PythonParse { cache_mode: StringCacheMode::Keys, ..PythonParse::default() };
+    // The new objects have no cycles, but the collector would search them again and again.
+    // SAFETY: this thread has the GIL, and keeps it, because the parser runs no Python code.
+    let was_enabled = unsafe { pyo3::ffi::PyGC_Disable() } == 1;
+    let value = parser.python_parse(py, text.as_bytes());
+    if was_enabled {
+        // SAFETY: as above.
+        unsafe { pyo3::ffi::PyGC_Enable() };
+    }
+    value.map_err(|error| map_json_error(text.as_bytes(), &error))
+}
 
 /// Encodes a command, a query or a reply. Tuples become lists. Errors call the value `name`.
 #[pyfunction]
@@ -95,7 +112,7 @@ impl Writer {
             self.write_integer(value)
         } else if let Ok(number) = value.cast_exact::<PyFloat>() {
             let number = serde_json::Number::from_f64(number.value());
-            self.push(&number.ok_or_else(|| Refusal::new("is not finite"))?.to_string())
+            self.write_json(&number.ok_or_else(|| Refusal::new("is not finite"))?)
         } else if let Ok(flag) = value.cast_exact::<PyBool>() {
             self.push(if flag.is_true() { "true" } else { "false" })
         } else if value.is_none() {
@@ -125,20 +142,23 @@ impl Writer {
         }
     }
 
+    fn write_json(&mut self, value: &(impl Serialize + ?Sized)) -> Result<(), Refusal> {
+        serde_json::to_writer(&mut self.out, value).map_err(|error| Refusal::new(error.to_string()))
+    }
+
     fn write_integer(&mut self, value: &Bound<'_, PyAny>) -> Result<(), Refusal> {
-        fn digits<T: for<'a, 'py> FromPyObject<'a, 'py> + ToString>(
-            value: &Bound<'_, PyAny>,
-        ) -> Option<String> {
-            value.extract::<T>().ok().map(|it| it.to_string())
+        if let Ok(number) = value.extract::<i64>() {
+            self.write_json(&number)
+        } else if let Ok(number) = value.extract::<u64>() {
+            self.write_json(&number)
+        } else if !self.is_stored {
+            Err(Refusal::new("has more than 64 bits"))
+        } else if let Ok(number) = value.extract::<i128>() {
+            self.write_json(&number)
+        } else {
+            let number = value.extract::<u128>();
+            self.write_json(&number.map_err(|_| Refusal::new("has more than 128 bits"))?)
         }
-        let short = digits::<i64>(value).or_else(|| digits::<u64>(value));
-        let (number, bits) = match self.is_stored {
-            true => {
-                (short.or_else(|| digits::<i128>(value)).or_else(|| digits::<u128>(value)), 128)
-            }
-            false => (short, 64),
-        };
-        self.push(&number.ok_or_else(|| Refusal::new(format!("has more than {bits} bits")))?)
     }
 
     fn write_text(&mut self, text: &Bound<'_, PyString>) -> Result<(), Refusal> {
@@ -146,7 +166,7 @@ impl Writer {
         if self.is_stored && text.starts_with(RESERVED_PREFIX) {
             return Err(Refusal::new(format!("starts with {RESERVED_PREFIX}, which is reserved")));
         }
-        serde_json::to_writer(&mut self.out, text).map_err(|error| Refusal::new(error.to_string()))
+        self.write_json(text)
     }
 
     fn write_list<'py>(
@@ -167,9 +187,10 @@ impl Writer {
         if !self.is_stored {
             return self.write_items(dict.iter(), depth);
         }
-        let mut items = Vec::from_iter(dict.iter());
-        items.sort_by(|(first, _), (second, _)| text_of(first).cmp(&text_of(second)));
-        self.write_items(items.into_iter(), depth)
+        let items = Vec::from_iter(dict.iter());
+        let mut sorted = Vec::from_iter(items.iter().map(|item| (text_of(&item.0), item)));
+        sorted.sort_unstable_by_key(|(key, _)| *key);
+        self.write_items(sorted.into_iter().map(|(_, item)| item.clone()), depth)
     }
 
     fn write_items<'py>(

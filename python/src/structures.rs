@@ -47,6 +47,11 @@ fn changes(changes: Changes<Stored>) -> Output {
     text((changes.version, changes.is_complete, BTreeMap::from_iter(changed), changes.removed))
 }
 
+fn jobs(jobs: impl Iterator<Item = (impl Serialize, String)>) -> Output {
+    let (fields, values): (Vec<_>, _) = jobs.unzip();
+    Output::Jobs(json!(fields).to_string(), values)
+}
+
 fn owner(it: Owner) -> Value {
     json!([it.token, it.member, it.label, it.json, it.held_for().map(|it| it.as_secs_f64())])
 }
@@ -302,10 +307,8 @@ impl Structures {
     }
 
     fn set_aside(&self, name: &str) -> Sent {
-        Ok(call(&self.keep_open, self.client()?.queue::<Value>(name).set_aside(), |jobs| {
-            text(Value::from_iter(
-                jobs.into_iter().map(|it| json!([it.id, it.attempts, it.json, it.error])),
-            ))
+        Ok(call(&self.keep_open, self.client()?.queue::<Value>(name).set_aside(), |all| {
+            jobs(all.into_iter().map(|it| ((it.id, it.attempts, it.error), it.json)))
         }))
     }
 
@@ -313,12 +316,10 @@ impl Structures {
         let state: JobState = serde_json::from_value(state.into())?;
         let fields = |it: ListedJob| {
             let due_in = it.due_in().map(|time| time.as_secs_f64());
-            json!([it.id, it.attempts, it.json, it.error, it.worker, due_in])
+            ((it.id, it.attempts, it.error, it.worker, due_in), it.json)
         };
         let page = self.client()?.queue::<Value>(name).jobs(state, after);
-        Ok(call(&self.keep_open, page, move |jobs| {
-            text(Value::from_iter(jobs.into_iter().map(fields)))
-        }))
+        Ok(call(&self.keep_open, page, move |page| jobs(page.into_iter().map(fields))))
     }
 
     fn cancel(&self, name: &str, id: u64) -> Sent {

@@ -37,6 +37,18 @@ def test_only_a_loop_without_a_timeout_survives_the_loss_of_its_job(nodes, caplo
             job.lost().wait(timeout=40)
 
 
+def test_a_job_of_a_loop_ends_without_an_answer_and_is_done_after_the_outage(nodes, caplog):
+    queue = SharedClient(nodes[0], timeout=40).queue("jobs")
+    queue.push(1).wait()
+    with next(iter(SharedClient(nodes[0], lease=3600).queue("jobs"))):
+        stop(nodes[1:])
+    assert "unconfirmed" not in caplog.text
+    for node in nodes[1:]:
+        node.start()
+    eventually(lambda: not queue.jobs("running").wait())
+    assert queue.waiting().wait() == 0
+
+
 def test_a_loop_raises_with_a_timeout_and_after_its_node_has_stopped(nodes, caplog):
     stop(nodes[1:])
     with pytest.raises(Unavailable):

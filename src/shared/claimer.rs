@@ -5,8 +5,11 @@ use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use log::Level;
+
 use crate::RequestError;
 use crate::api::client::ledger::Tracking;
+use crate::threads::program_log;
 
 use super::claimant::{Terms, WaitId, Watchdog};
 use super::connection::Connection;
@@ -184,6 +187,17 @@ impl OwnedClaim {
     /// the worker may have stopped for this reason.
     pub fn release(self, end: End) -> Operation<()> {
         self.release_with(end, identity)
+    }
+
+    /// Leaves the report that a job is done to the keeper.
+    pub fn finish(self) -> Result<(), Error> {
+        let result = self.claim.keeper.call(|it, facts| it.finish(self.claim.id, facts));
+        // The thread of the keeper does not log, because a logger can block.
+        if let Some(cause) = result.unwrap_or(Err(Loss::Ended)).map_err(Error::Lost)? {
+            let text = format_args!("the end of an earlier job is unconfirmed, because {cause}");
+            program_log::write(Level::Warn, "shared", text, Default::default());
+        }
+        Ok(())
     }
 
     /// Like `release`, for a job that has failed.

@@ -243,6 +243,17 @@ impl<J> Job<J> {
         self.claim.release(End::Done)
     }
 
+    /// Like [`done`](Job::done), but returns at once, so that the next [`take`](Queue::take) shares its
+    /// round trip. The client repeats the report in an outage, and its end waits for it. If the job
+    /// is lost before the report arrives, it runs again, and the next call logs this.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Lost`] if the client already knows that the job was lost.
+    pub fn finish(self) -> Result<(), Error> {
+        self.claim.finish()
+    }
+
     /// Returns the job after a failed attempt, like its drop. The job keeps the reason, up to
     /// [`MAX_ERROR_BYTES`](super::MAX_ERROR_BYTES), and the nodes log it if they set the job aside.
     pub fn fail(self, reason: impl fmt::Display) -> Operation<()> {

@@ -21,24 +21,26 @@ where
             .map(Text::from)
             .map_err(|it| Error::Value(it.to_string()));
     }
-    let text = json::encode_exactly(value, |json| str::from_utf8(json).map(Text::from));
+    let text = json::encode_any(value, |json| str::from_utf8(json).map(Text::from));
     let text = text.and_then(|it| it.map_err(|it| it.to_string())).map_err(Error::Value)?;
-    let copy: V = serde_json::from_str(&text).map_err(|error| {
-        Error::Value(format!(
+    // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
+    let compare = |copy: V| {
+        inspect(value, Ordered::Tuples)?.check_copy(&copy)?;
+        json::check_variants(value, || Ok(copy))
+    };
+    let problem = match serde_json::from_str(&text).map(compare) {
+        Ok(Ok(())) => return Ok(text),
+        Ok(Err(_)) => "the value would be read back as another value; check untagged enums, and \
+                       replace `skip_deserializing` by `skip`"
+            .to_string(),
+        Err(error) => format!(
             "the value cannot be read back from its JSON: {}; check `skip_serializing_if`, \
              and use texts as the keys of maps inside `#[serde(tag)]`, `untagged` and `flatten`",
             without_values(&error)
-        ))
-    })?;
-    // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
-    if inspect(value, Ordered::Tuples).and_then(|shape| shape.check_copy(&copy)).is_ok() {
-        return Ok(text);
-    }
-    Err(Error::Value(
-        "the value would be read back as another value; check untagged enums, and replace \
-         `skip_deserializing` by `skip`"
-            .to_string(),
-    ))
+        ),
+    };
+    // This finds only a part of these faults, but it names their causes more exactly.
+    Err(Error::Value(json::encode_exactly(value, |_| ()).err().unwrap_or(problem)))
 }
 
 /// `what` names the value in an error.

@@ -6,7 +6,7 @@ use kontiki::shared::{Error, JobState, Loss, MAX_ERROR_BYTES, Queue};
 use serde_json::json;
 
 use crate::common::captured_log::captured_log;
-use crate::common::{is_pending, ms, until};
+use crate::common::{TIMEOUT, is_pending, ms, until, until_some};
 use crate::shared::{builder, member, remote};
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -109,4 +109,25 @@ fn a_renewal_wakes_no_watcher() {
     map.renew("key", ms(1)).wait().unwrap();
     assert!(watch.wait().unwrap().removed.contains("key"));
     assert_eq!(map.time_left("key").wait(), Ok(None));
+}
+
+#[test]
+fn a_finished_job_needs_no_answer_and_is_done_after_an_outage() {
+    let mut cluster = builder(2, json!({ "request_timeout_ms": 300 })).start();
+    let shared = remote(&cluster).lease(HOUR);
+    let (queue, patient) =
+        (shared.queue::<u32>("queue"), shared.within(TIMEOUT).queue::<u32>("queue"));
+    (0..2).for_each(|job| _ = patient.push(&job).wait().unwrap());
+    let job = until_some("a job", || queue.take().wait().ok());
+    cluster.node(1).stop().unwrap();
+    assert_eq!(job.finish(), Ok(()));
+    assert!(queue.waiting().wait().is_err_and(|error| error.is_outage()));
+    cluster.restart(1);
+    until("the report", || ids(&patient, JobState::Running).is_empty());
+    assert_eq!(ids(&patient, JobState::Waiting).len(), 1);
+
+    let (job, id) = (patient.take().wait().unwrap(), ids(&patient, JobState::Running)[0]);
+    patient.cancel(id).wait().unwrap();
+    job.lost().wait().unwrap();
+    assert_eq!(job.finish(), Err(Error::Lost(Loss::Removed)));
 }

@@ -7,7 +7,6 @@ use std::error::Error;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,12 +25,6 @@ const SEND_QUEUE_LEN: u32 = 10_000;
 
 /// The default of `Conditions::max_wait`.
 const DEFAULT_MAX_WAIT: Duration = Duration::from_millis(20);
-
-/// Total length of the delivered UDP packets, and of the TCP packets, in bytes.
-static DELIVERED_BYTES: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
-/// Position of the protocol number in an IPv4 packet, and the number of UDP.
-const PROTOCOL_FIELD: usize = 9;
-const UDP: u8 = 17;
 
 /// The arrival time of a packet, and its content.
 type DelayedPacket = (Instant, Vec<u8>);
@@ -87,11 +80,6 @@ pub fn connect(namespaces: &str, conditions: &Conditions) -> Result<(), Box<dyn 
     Ok(())
 }
 
-/// Returns how many bytes of UDP and of TCP have been delivered.
-pub fn delivered_bytes() -> [u64; 2] {
-    DELIVERED_BYTES.each_ref().map(|bytes| bytes.load(Ordering::Relaxed))
-}
-
 fn create_device(node: usize) -> io::Result<SyncDevice> {
     let device = DeviceBuilder::new()
         .name("eth0")
@@ -116,8 +104,6 @@ fn deliver_packets(devices: &[SyncDevice], queue: &Receiver<DelayedPacket>) {
     for (arrives_at, packet) in queue {
         thread::sleep(arrives_at.saturating_duration_since(Instant::now()));
         let device = destination(&packet).and_then(|node| devices.get(node));
-        let is_tcp = packet.get(PROTOCOL_FIELD) != Some(&UDP);
-        DELIVERED_BYTES[usize::from(is_tcp)].fetch_add(packet.len() as u64, Ordering::Relaxed);
         // If the receiver has no room, the packet is lost.
         let _ = device.map(|device| device.send(&packet));
     }

@@ -89,7 +89,7 @@ pub fn until<T>(message: &str, mut get: impl FnMut() -> Option<T>) -> T {
 pub enum WaitStrategy {
     /// Blocks immediately.
     Park,
-    /// Polls for a short time before it blocks, like a client of kontiki or the floor.
+    /// Polls for a short time before it blocks, like a client of kontiki.
     PollThenPark,
 }
 

@@ -8,7 +8,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Case, NAME, TableOptions, figures, run, short, unit_of};
+use crate::median::median;
+
+use super::{Case, NAME, TableOptions, run, short, unit_of};
 
 /// Measures the cases with both builds, and prints the table. Fails if a measurement fails.
 pub(super) fn compare(
@@ -42,17 +44,14 @@ pub(super) fn compare(
 
 /// Returns the medians of one field for both builds, and their ratio.
 fn format_row(results: &[Vec<Vec<Value>>; 2], field: &str) -> Option<String> {
-    let of_round =
-        |lines: &Vec<Value>| median(lines.iter().filter_map(|line| line[field].as_f64()).collect());
+    let of_round = |lines: &Vec<Value>| {
+        Some(median(lines.iter().filter_map(|line| line[field].as_f64()))).filter(|it| !it.is_nan())
+    };
     let new: Vec<f64> = results[0].iter().map(of_round).collect::<Option<_>>()?;
     let old: Vec<f64> = results[1].iter().map(of_round).collect::<Option<_>>()?;
     let (ratio, error) = mean_ratio(&new, &old);
-    let (new, old, unit) = (short(median(new)?), short(median(old)?), unit_of(field));
+    let (new, old, unit) = (short(median(new)), short(median(old)), unit_of(field));
     Some(format!("{new:>10} {old:>10} {unit:2}  {ratio:.3}  {error:.3}"))
-}
-
-fn median(values: Vec<f64>) -> Option<f64> {
-    figures(values).map(|(median, ..)| median)
 }
 
 /// Returns the geometric mean of the ratios, and its standard error.

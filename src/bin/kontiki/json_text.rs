@@ -1,5 +1,7 @@
 //! Handles JSON as text. A `Value` would round wide integers, and needs many times the memory.
 
+use std::borrow::Cow;
+
 use serde_json::value::RawValue;
 
 /// Returns the strings and numbers of the JSON, and each other character except white space.
@@ -30,16 +32,23 @@ fn token_length(json: &[u8]) -> Option<usize> {
     })
 }
 
-/// Removes the white space between tokens. `output::clean` would escape a line break there, and the
-/// result would not be JSON.
+/// Removes the white space between tokens.
 pub fn compact(json: &RawValue) -> String {
     tokens(json).collect()
 }
 
-/// Like `compact`, for a job or a published value. The nodes store any text there, so a text that
+/// Compacts JSON that has a line break or a tab. `output::clean` would escape these, and the result
+/// would not be JSON.
+pub fn one_line(json: &RawValue) -> Cow<'_, str> {
+    // Unlike `any`, this loop uses vector instructions.
+    let has_break = json.get().bytes().fold(false, |has_break, byte| has_break | (byte < b' '));
+    if has_break { compact(json).into() } else { json.get().into() }
+}
+
+/// Like `one_line`, for a job or a published value. The nodes store any text there, so a text that
 /// is not JSON becomes a string.
-pub fn compact_stored(text: &str) -> String {
-    serde_json::from_str(text).map_or_else(|_| serde_json::json!(text).to_string(), compact)
+pub fn compact_stored(text: &str) -> Cow<'_, str> {
+    serde_json::from_str(text).map_or_else(|_| serde_json::json!(text).to_string().into(), one_line)
 }
 
 /// Returns whether the JSON has an integer of more than 64 bits.

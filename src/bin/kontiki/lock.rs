@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use kontiki::monotonic_time;
@@ -14,7 +14,7 @@ use kontiki::shared::{Error, LockGuard, Loss, SharedClient};
 use crate::input::parse_seconds;
 use crate::output::{self, Failure, Outcome};
 use crate::process::{
-    self, Background, Caller, FAILED, Job, LOST, OVERDUE, POLL_INTERVAL, TIMED_OUT,
+    self, Background, Caller, FAILED, Job, LOST, OVERDUE, POLL_INTERVAL, TIMED_OUT, pause,
 };
 use crate::requests::{SHORT_REQUEST_TIME, Session};
 use crate::structures::check_state_machine;
@@ -188,7 +188,7 @@ fn hold(
 /// Releases the lock. In an outage, gives up when the lease is nearly over, or soon after a signal.
 fn release(guard: LockGuard, caller: &mut Caller) -> Option<Result<(), Error>> {
     let mut ends_at = monotonic_time().saturating_add(guard.time_left());
-    let mut release = guard.release();
+    let (mut release, began_at) = (guard.release(), Instant::now());
     loop {
         if let Poll::Ready(result) = poll(&mut release) {
             return Some(result);
@@ -197,7 +197,7 @@ fn release(guard: LockGuard, caller: &mut Caller) -> Option<Result<(), Error>> {
         } else if caller.is_impatient() {
             ends_at = ends_at.min(monotonic_time() + SHORT_REQUEST_TIME);
         }
-        thread::sleep(POLL_INTERVAL);
+        pause(began_at);
     }
 }
 
@@ -238,6 +238,7 @@ fn acquire(
     // outage, each of these requests would take the whole timeout again. Short reads detect this.
     let probe_time = SHORT_REQUEST_TIME.max(session.remote.config().max_election_time());
     let (mut probe, mut release_time) = (None, SHORT_REQUEST_TIME);
+    let began_at = Instant::now();
     let failure = loop {
         if let Some(code) = caller.interruption() {
             break Failure::Exit(code, None);
@@ -254,7 +255,7 @@ fn acquire(
             }
         }
         match poll(&mut acquiring) {
-            Poll::Pending => thread::sleep(POLL_INTERVAL),
+            Poll::Pending => pause(began_at),
             Poll::Ready(Ok(Some(guard))) => return Ok(guard),
             Poll::Ready(Ok(None)) => {
                 let text = format!("the lock {name:?} is taken");
@@ -294,7 +295,7 @@ fn supervise(
     let background = if options.leave_background { Background::Left } else { Background::Awaited };
     let mut job = Job::spawn(&options.command, token, background)?;
     let due_at = monotonic_time().saturating_add(options.at_most.unwrap_or(Duration::MAX));
-    let mut terminated_at = None;
+    let (mut terminated_at, began_at) = (None, Instant::now());
     let is_lost = loop {
         let Some(time) = deadline() else { break true };
         held_until = time;
@@ -314,7 +315,7 @@ fn supervise(
             Some(time) if now >= time + CLEANUP_TIME => job.kill(),
             _ => {}
         }
-        thread::sleep(POLL_INTERVAL);
+        pause(began_at);
     };
     // After `held_until`, a quarter of the lease remains. The command gets half of that to end by
     // itself. After a suspend, this time is over, and another owner may be running.

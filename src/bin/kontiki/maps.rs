@@ -11,7 +11,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::input::confirm;
-use crate::json_text::compact;
+use crate::json_text::{compact, one_line};
 use crate::legacy::reports_times;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
@@ -65,7 +65,7 @@ pub struct Delete {
 }
 
 fn item_line(key: &str, item: &Versioned<Box<RawValue>>, ttl: Option<&Duration>) -> String {
-    let (key, value) = (json!(key), compact(&item.value));
+    let (key, value) = (json!(key), one_line(&item.value));
     let ttl = ttl.map_or(String::new(), |ttl| format!(r#","ttl":{}"#, ttl.as_secs_f64()));
     format!(r#"{{"key":{key},"value":{value},"version":{}{ttl}}}"#, item.version)
 }

@@ -101,6 +101,10 @@ impl Format {
 pub fn clean(text: impl Display) -> String {
     let is_unsafe = |character| matches!(character, '\0'..' ' | '\x7f'..'\u{a0}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let (text, mut cleaned, mut start) = (text.to_string(), String::new(), 0);
+    // Unlike `all`, this loop uses vector instructions.
+    if text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~')) {
+        return text;
+    }
     for (at, character) in text.char_indices().filter(|(_, it)| is_unsafe(*it)) {
         cleaned.extend([&text[start..at], &format!("\\u{:04x}", u32::from(character))]);
         start = at + character.len_utf8();

@@ -89,10 +89,10 @@ fn print_jobs(
     output::write(String::from_iter(lines).as_bytes())
 }
 
-/// Prints an object with these fields and the value of a job, which stays text.
-fn print_job(fields: serde_json::Value, json: &str) -> Outcome {
-    let fields = fields.to_string();
-    print(format!(r#"{},"value":{}}}"#, &fields[..fields.len() - 1], compact_stored(json)))
+/// Returns a line with these fields and the value of a job, which stays text.
+fn job_line(fields: serde_json::Value, json: &str) -> String {
+    let (fields, value) = (fields.to_string(), compact_stored(json));
+    output::clean(format!(r#"{},"value":{value}}}"#, &fields[..fields.len() - 1])) + "\n"
 }
 
 pub fn list(session: &Session, options: &Listing) -> Outcome {
@@ -118,14 +118,15 @@ pub fn list(session: &Session, options: &Listing) -> Outcome {
         all.extend(jobs.into_iter().map(|job| (name, job)));
     }
     if options.format.is_json {
-        return all.iter().try_for_each(|(state, job @ ListedJob { id, attempts, error, worker, .. })| {
+        let lines = all.iter().map(|(state, job @ ListedJob { id, attempts, error, worker, .. })| {
             let due_in = job.due_in().map(|time| time.as_secs_f64());
             let fields = json!({
                 "id": id, "state": state, "attempts": attempts, "error": error, "worker": worker,
                 "due_in": due_in,
             });
-            print_job(fields, &job.json)
+            job_line(fields, &job.json)
         });
+        return output::write(String::from_iter(lines).as_bytes());
     }
     let row = |(state, job): &(&str, ListedJob)| {
         let due_in =
@@ -146,9 +147,10 @@ pub fn list(session: &Session, options: &Listing) -> Outcome {
 pub fn list_set_aside(session: &Session, name: &str, format: Format) -> Outcome {
     let jobs = open(session)?.queue::<Box<RawValue>>(name).set_aside().wait()?;
     if format.is_json {
-        return jobs.iter().try_for_each(|SetAsideJob { id, attempts, json, error, .. }| {
-            print_job(json!({"attempts": attempts, "id": id, "error": error}), json)
+        let lines = jobs.iter().map(|SetAsideJob { id, attempts, json, error, .. }| {
+            job_line(json!({"attempts": attempts, "id": id, "error": error}), json)
         });
+        return output::write(String::from_iter(lines).as_bytes());
     }
     let row = |job: &SetAsideJob| {
         (

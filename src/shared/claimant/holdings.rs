@@ -49,6 +49,8 @@ pub struct Holdings {
     watch_at: Duration,
     /// The number of the last revocation that the watch has returned.
     revoked_until: u64,
+    /// Why the cluster no longer had a job that the program has finished without waiting.
+    pub unconfirmed_end: Option<Loss>,
 }
 
 impl Holdings {
@@ -66,6 +68,7 @@ impl Holdings {
             watch: None,
             watch_at: Duration::ZERO,
             revoked_until: 0,
+            unconfirmed_end: None,
         }
     }
 
@@ -193,6 +196,13 @@ impl Holdings {
                 }
             }
             Topic::Release(id) => {
+                let is_done = |it: &Holding| it.release == Release::Sent(End::Done);
+                if self.by_id.get(&id).is_some_and(is_done)
+                    && let Ok(Ok(Some(fate))) = reply.as_ref().map(reply::of_command)
+                    && let Some(cause) = Loss::of(fate)
+                {
+                    self.unconfirmed_end = Some(cause);
+                }
                 let is_repeated = reply.is_err_and(|error| error.is_outage());
                 self.update(id, facts, outbox, |holding| {
                     holding.release = match holding.release {

@@ -160,6 +160,14 @@ impl Claimant {
         Ok(needs_command.then_some(Action::Release { id, end }))
     }
 
+    /// Reports a job as done unless it is lost, and repeats this until it is committed. Returns the
+    /// loss of an earlier job whose report has come too late.
+    pub fn finish(&mut self, id: ClaimId, facts: &Facts) -> Result<Option<Loss>, Loss> {
+        self.holdings.start_release(id, facts, &mut self.outbox)?;
+        self.drop_claim(id, End::Done, facts);
+        Ok(self.holdings.unconfirmed_end.take())
+    }
+
     /// Records that a release or a transaction has removed a claim.
     pub fn on_gone(&mut self, id: ClaimId, facts: &Facts) {
         self.holdings.on_gone(id, facts, &mut self.outbox);

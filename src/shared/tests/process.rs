@@ -402,6 +402,11 @@ impl Guard {
         Ok(outcome)
     }
 
+    pub fn finish(self) {
+        let _ = self.process.time_left(self.id);
+        let _ = self.process.call(|claimant, facts| claimant.finish(self.id, facts));
+    }
+
     pub async fn release(self, end: End) {
         let Guard { process, id, .. } = &self;
         let _ = process.time_left(*id);

@@ -114,6 +114,9 @@ async fn do_job(process: &Process, guard: Guard, job: Text) {
         return;
     }
     keep(process).await;
+    if world.fault(150) {
+        return guard.finish();
+    }
     if world.fault(300) {
         let end = if world.chance(200) { End::Interrupted } else { End::Done };
         return release_or_drop(world, guard, end).await;

@@ -41,6 +41,14 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     })
 }
 
+/// Like `encode`, but writes NaN as `null`. The caller compares the value with its copy.
+pub(crate) fn encode_any<T: Serialize, K>(
+    value: &T,
+    use_json: impl FnOnce(&[u8]) -> K,
+) -> Result<K, String> {
+    encode_with(value, Numbers::Unchanged, |json, _| Ok(use_json(json)))
+}
+
 /// Like `encode`, but also verifies that no part of the value is read back as `None`, or as another
 /// variant.
 pub(crate) fn encode_exactly<T: Serialize + DeserializeOwned, K>(

@@ -7,7 +7,8 @@ mod unix;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 #[cfg(not(unix))]
 pub use self::other::{Caller, Job, run_in_holder};
@@ -24,6 +25,12 @@ const NOT_FOUND: u8 = 127;
 
 /// Interval at which the program checks the lock, its processes and its signals.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Sleeps between two checks of a wait that has begun at this time. The pauses grow to `POLL_INTERVAL`,
+/// so that they add at most a sixteenth to a short wait.
+pub fn pause(began_at: Instant) {
+    thread::sleep((began_at.elapsed() / 16).clamp(POLL_INTERVAL / 200, POLL_INTERVAL));
+}
 
 /// The treatment of background processes after a command has ended without a signal.
 #[derive(Clone, Copy, PartialEq)]

@@ -14,7 +14,7 @@ use super::signals::{Caught, GROUP_REPORT, Signals, TO_ALL, exit_code_after};
 use super::tree::{self, Process};
 use super::witness::Witnesses;
 use crate::output::{Failure, Outcome};
-use crate::process::{FAILED, LOST, POLL_INTERVAL, exit_with};
+use crate::process::{FAILED, LOST, POLL_INTERVAL, exit_with, pause};
 
 /// Time in which a sender reaches all its targets. systemd signals one process after the other, and
 /// `timeout` signals its child and then the group. Equal signals within this time count as one.
@@ -62,7 +62,7 @@ fn run_holder(strangers: &[Pid], received: &mut Vec<Signal>) -> io::Result<WaitS
     let mut signals = Signals::catch(&[])?;
     let send = |signal| _ = kill_process(holder, signal);
     let mut witnesses = Witnesses::spawn();
-    let mut received_directly_at = HashMap::new();
+    let (mut received_directly_at, began_at) = (HashMap::new(), Instant::now());
     loop {
         let first = signals.take();
         let status = waitpid(Some(holder), WaitOptions::NOHANG | WaitOptions::UNTRACED)?;
@@ -78,7 +78,7 @@ fn run_holder(strangers: &[Pid], received: &mut Vec<Signal>) -> io::Result<WaitS
         }
         // A witness that has ended by itself must be replaced, or it would hide a later signal.
         if first.is_none() && !witnesses.has_one_ended() {
-            thread::sleep(POLL_INTERVAL);
+            pause(began_at);
             continue;
         }
         thread::sleep(SENDING_TIME);

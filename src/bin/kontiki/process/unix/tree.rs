@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::{fs, process};
 
-use rustix::process::{Pid, WaitOptions, WaitStatus, getpid, wait};
+use rustix::io::Errno;
+use rustix::process::{Pid, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpid, wait, waitid};
 
 use super::role;
 
@@ -50,7 +51,7 @@ pub fn reap() -> Option<(Pid, WaitStatus)> {
 pub fn descendants(excluded: &[Pid]) -> Vec<Process> {
     // The `/proc` of another namespace has other process ids.
     let is_own = fs::read_link("/proc/self").is_ok_and(|it| *it == *process::id().to_string());
-    if !cfg!(target_os = "linux") || !is_own {
+    if !cfg!(target_os = "linux") || !is_own || has_no_child() {
         return Vec::new();
     }
     let mut children = HashMap::<i32, Vec<Process>>::new();
@@ -66,4 +67,10 @@ pub fn descendants(excluded: &[Pid]) -> Vec<Process> {
         next += 1;
     }
     found
+}
+
+/// Spares most commands the search through all processes.
+fn has_no_child() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    waitid(WaitId::All, options).is_err_and(|error| error == Errno::CHILD)
 }
