@@ -103,7 +103,7 @@ impl Cluster {
 
     /// Waits until all members are up, and gives them their roles.
     fn settle(&mut self) -> Result<(), BoxError> {
-        self.members.iter_mut().try_for_each(|member| member.ask("locks", 0.05).map(drop))?;
+        self.members.iter_mut().try_for_each(|member| member.ask("settle", 0.0).map(drop))?;
         self.remote.client_request(Request::transfer_leadership(NAMES[LEADER]))?.wait()?;
         Ok(())
     }

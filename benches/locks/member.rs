@@ -25,6 +25,7 @@ pub fn run(config: &str, name: &str) -> Result<(), BoxError> {
         let (request, number) = line.split_once(' ').ok_or("expected a request and a number")?;
         let mut answer = 0.0;
         match request {
+            "settle" => shared.lock("free").acquire().wait()?.release().wait()?,
             "writes" => answer = count_writes(&shared, Duration::from_secs_f64(number.parse()?))?,
             // The number 0 means without the lock delay.
             "acquire" => {

@@ -251,7 +251,7 @@ answered when a majority has the value and the leader has applied it.
 Differences: instead of sockets, openraft/memory uses function calls. openraft is async and uses
 tokio. A client of kontiki polls for up to 0.4 ms before it blocks, if its last reply arrived within
 this time. For the other systems, short trials determine whether polling or blocking immediately is
-faster. All programs are built with link-time optimization. kontiki applies each command at most
+faster. kontiki applies each command at most
 once, and openraft leaves this to its users. All systems use their default timers.
 ";
 

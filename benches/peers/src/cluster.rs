@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use oneshot::{Receiver, RecvError, TryRecvError};
 
-use crate::measure::{Client, poll_then_park};
+use crate::measure::Client;
+use crate::wait::poll_then_park;
 
 pub type Outcome<T> = Result<T, Box<dyn Error>>;
 

@@ -28,6 +28,7 @@ mod key_value;
 mod measure;
 mod openraft;
 mod tests;
+mod wait;
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -31,12 +31,10 @@ mod closed_loop;
 pub mod hosts;
 mod options;
 mod process;
-pub mod wait;
 
 pub use self::closed_loop::{Client, Sample, closed_loop, many_threads};
 pub use self::options::{Options, Test};
 pub use self::process::{cpu_time, lo_packets, rss_kb};
-pub use self::wait::poll_then_park;
 
 use std::time::Duration;
 

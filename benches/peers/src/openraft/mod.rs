@@ -120,11 +120,6 @@ struct Node {
 }
 
 impl<T: Transport> Nodes<T> {
-    #[cfg(feature = "shared")]
-    pub fn runtime(&self) -> &Runtime {
-        &self.runtime
-    }
-
     fn folder_of(&self, node: u64) -> Option<PathBuf> {
         self.folder.as_ref().map(|folder| folder.join(format!("node{node}")))
     }
