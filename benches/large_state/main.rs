@@ -2,7 +2,7 @@
 //! state: while all nodes save it, while a node restarts, while a new member receives it, and while
 //! all nodes replace their snapshots. Each node is a process that stores its log on disk. It also
 //! runs a client, which sends a command every few milliseconds. For comparison, the benchmark also
-//! copies the state over TCP, and syncs a small file while large files are written.
+//! syncs a small file while large files are written.
 //!
 //! Everything is measured twice: with a state machine that streams its snapshots (`state_view` and
 //! `restore_from`), and with the simple functions (`snapshot` and `restore`), which need the whole
@@ -12,13 +12,7 @@
 //! cargo bench --bench large_state
 //!   --mb N              size of the state in megabytes (default: 200)
 //!   --dir PATH          folder for the logs (default: the folder for temporary files)
-//!   --member-dir PATH   folder for the log of the new member and for the plain copy. On separate
-//!                       hosts, they have another disk than the others (default: the same folder)
-//!   --member-idle       the new member and the receiver of the plain copy only get the processor
-//!                       time that the others leave. On separate hosts, they take none from them.
-//!                       Requires `chrt`
 //!   --rate MB           the config key `snapshot_bytes_per_second`, in megabytes (default: none)
-//!   --joins N           only compares a new member with the plain copy, N times
 //! ```
 //!
 //! Requires Linux. The memory must be about five times as large as the state, and the free disk
@@ -31,7 +25,7 @@ mod temp_dir;
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::thread;
@@ -45,8 +39,6 @@ use temp_dir::TempDir;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Time for which the clients are measured without other load.
-const BASELINE: Duration = Duration::from_secs(3);
 /// The config keys `snapshot_every` and `snapshot_every_bytes`.
 const SNAPSHOT_EVERY: u64 = 2_000;
 const LOG_BYTES: u64 = 16 << 20;
@@ -56,88 +48,32 @@ const LONG_COMMAND_BYTES: usize = 1_000;
 const NEW_MEMBER: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The disk, the priority and the connection of the new member. The first two also apply to the
-/// receiver of the plain copy.
-#[derive(Default)]
-struct MemberHost {
-    folder: Option<PathBuf>,
-    is_idle: bool,
-    bytes_per_second: Option<u64>,
-}
-
-impl MemberHost {
-    /// Returns a command that starts this program on the host.
-    fn command(&self) -> io::Result<Command> {
-        if !self.is_idle {
-            return this_program();
-        }
-        let mut command = Command::new("chrt");
-        command.args(["--idle", "0"]).arg(std::env::current_exe()?);
-        Ok(command)
-    }
-}
-
-fn this_program() -> io::Result<Command> {
-    std::env::current_exe().map(Command::new)
-}
-
 fn main() -> Result<()> {
     let (mut megabytes, mut folder) = (200, std::env::temp_dir());
-    let mut member_host = MemberHost::default();
     let (mut child, mut streams) = (None::<(PathBuf, String)>, true);
-    let mut joins = None;
+    let mut rate = None;
     let mut parser = lexopt::Parser::from_env();
     while let Some(argument) = parser.next()? {
         match argument {
             Long("mb") => megabytes = parser.value()?.parse()?,
             Long("dir") => folder = parser.value()?.into(),
-            Long("member-dir") => member_host.folder = Some(parser.value()?.into()),
-            Long("member-idle") => member_host.is_idle = true,
-            Long("rate") => {
-                member_host.bytes_per_second = Some(parser.value()?.parse::<u64>()? * 1_000_000);
-            }
-            Long("joins") => joins = Some(parser.value()?.parse()?),
-            Long("receive") => {
-                return receive(&parser.value()?.string()?, parser.value()?.as_ref());
-            }
+            Long("rate") => rate = Some(parser.value()?.parse::<u64>()? * 1_000_000),
             Long("node") => child = Some((parser.value()?.into(), parser.value()?.string()?)),
             Long("simple") => streams = false,
             Long("bench") => {} // passed by Cargo
             other => return Err(other.unexpected().into()),
         }
     }
-    match (child, joins) {
-        (Some((config, name)), _) => node::run(&config, &name, streams),
-        (None, Some(count)) => compare_joins(&folder, &member_host, megabytes, count),
-        (None, None) => compare(&folder, &member_host, megabytes),
+    match child {
+        Some((config, name)) => node::run(&config, &name, streams),
+        None => compare(&folder, rate, megabytes),
     }
-}
-
-/// Adds a member to `count` new clusters, and prints one line for each.
-fn compare_joins(
-    folder: &Path,
-    member_host: &MemberHost,
-    megabytes: u64,
-    count: u32,
-) -> Result<()> {
-    println!("speed of the new member / copy   rate of the clients   during the copy");
-    for _ in 0..count {
-        let it = measure(folder, member_host, megabytes, true, false)?;
-        let seconds = it.rows.last().ok_or("no result")?.seconds;
-        println!(
-            "{:>30.2}{:>22.2}{:>18.2}",
-            it.copy_seconds / seconds,
-            it.rate_kept,
-            it.rate_kept_by_copy
-        );
-    }
-    Ok(())
 }
 
 /// Measures both kinds of state machines, and prints the results.
-fn compare(folder: &Path, member_host: &MemberHost, megabytes: u64) -> Result<()> {
-    let streamed = measure(folder, member_host, megabytes, true, true)?;
-    let simple = measure(folder, member_host, megabytes, false, true)?;
+fn compare(folder: &Path, rate: Option<u64>, megabytes: u64) -> Result<()> {
+    let streamed = measure(folder, rate, megabytes, true)?;
+    let simple = measure(folder, rate, megabytes, false)?;
     println!(
         "{:<28}{:^20}{:^20}{:^20}{:^20}\n{:<28}{}",
         format!("{megabytes} MB of state"),
@@ -148,7 +84,7 @@ fn compare(folder: &Path, member_host: &MemberHost, megabytes: u64) -> Result<()
         "",
         "  streamed    simple".repeat(4)
     );
-    for (one, other) in streamed.rows.iter().zip(&simple.rows) {
+    for (one, other) in streamed.iter().zip(&simple) {
         println!(
             "{:<28}{:>10.1}{:>10.1}{:>10.1}{:>10.1}{:>10.0}{:>10.0}{:>10}{:>10}",
             one.what,
@@ -163,29 +99,11 @@ fn compare(folder: &Path, member_host: &MemberHost, megabytes: u64) -> Result<()
         );
     }
     println!(
-        "A plain copy of the snapshot over TCP to the disk takes {:.1} s, and the clients keep \
-         {:.2} of their rate.\nWhile the new member receives the state, the clients keep {:.2} \
-         (streamed) and {:.2} (simple).",
-        streamed.copy_seconds, streamed.rate_kept_by_copy, streamed.rate_kept, simple.rate_kept
-    );
-    println!(
         "Without a cluster, syncing a small file takes up to {:.0} ms while three files of the \
          size of the state are written.",
         sync_under_load(TempDir::below(folder)?.path(), megabytes)?.as_secs_f64() * 1e3
     );
     Ok(())
-}
-
-/// The results for one kind of state machine.
-struct Measurement {
-    rows: Vec<Row>,
-    /// Duration of a plain copy of the snapshot.
-    copy_seconds: f64,
-    /// The rate of the clients while a new member receives the state, as a fraction of their usual
-    /// rate.
-    rate_kept: f64,
-    /// The same fraction during the plain copy.
-    rate_kept_by_copy: f64,
 }
 
 /// The waiting times of all clients and the peak memory of all nodes during an event.
@@ -210,20 +128,10 @@ impl Row {
     }
 }
 
-/// Measures a new cluster. Its nodes replace their snapshots at the end if `replaces` is true.
-fn measure(
-    folder: &Path,
-    member_host: &MemberHost,
-    megabytes: u64,
-    streams: bool,
-    replaces: bool,
-) -> Result<Measurement> {
-    let (dir, member_dir) =
-        (TempDir::below(folder)?, member_host.folder.as_deref().map(TempDir::below).transpose()?);
-    let data_dir = |number: usize| match &member_dir {
-        Some(member_dir) if number == NEW_MEMBER => member_dir.path().join("data"),
-        _ => dir.path().join("data"),
-    };
+/// Measures a new cluster. `rate` limits its snapshots, in bytes per second.
+fn measure(folder: &Path, rate: Option<u64>, megabytes: u64, streams: bool) -> Result<Vec<Row>> {
+    let dir = TempDir::below(folder)?;
+    let data_dir = dir.path().join("data");
     let (dir, mut rows) = (dir.path(), Vec::new());
     let (mut ports, mut nodes) = (serde_json::Map::new(), Vec::new());
     for number in 0..4 {
@@ -232,24 +140,23 @@ fn measure(
         ports.insert(format!("node{number}"), json!({"ip": "127.0.0.1", "port": port}));
         if number >= 2 {
             let mut keys = json!({
-                "nodes": ports, "data_dir": data_dir(number), "request_timeout_ms": 60_000,
+                "nodes": ports, "data_dir": data_dir, "request_timeout_ms": 60_000,
                 "snapshot_every": SNAPSHOT_EVERY, "snapshot_every_bytes": LOG_BYTES,
             });
-            if let Some(rate) = member_host.bytes_per_second {
+            if let Some(rate) = rate {
                 keys["snapshot_bytes_per_second"] = rate.into();
             }
             fs::write(dir.join(format!("{}.json", ports.len())), keys.to_string())?;
         }
     }
     for number in 0..3 {
-        nodes.push(Node::start(this_program()?, &dir.join("3.json"), number, streams)?);
+        nodes.push(Node::start(&dir.join("3.json"), number, streams)?);
     }
     nodes[0].ask(&json!({"fill": megabytes, "after": SNAPSHOT_EVERY}))?;
     await_state(&mut nodes, megabytes)?;
     reset(&mut nodes)?;
     let started = Instant::now();
-    let saved =
-        |number: usize| snapshot_file(&data_dir(number).join(format!("node{number}")), megabytes);
+    let saved = |number: usize| snapshot_file(&data_dir.join(format!("node{number}")), megabytes);
     while (0..3).any(|number| saved(number).is_none()) {
         thread::sleep(POLL_INTERVAL);
     }
@@ -258,39 +165,21 @@ fn measure(
     drop(nodes.pop());
     reset(&mut nodes)?;
     let started = Instant::now();
-    nodes.push(Node::start(this_program()?, &dir.join("3.json"), 2, streams)?);
+    nodes.push(Node::start(&dir.join("3.json"), 2, streams)?);
     await_state(&mut nodes[2..], megabytes)?;
     rows.push(Row::new("a node restarts", started, &reports(&mut nodes)?));
 
     reset(&mut nodes)?;
-    thread::sleep(BASELINE);
-    let idle_rate = rate(&reports(&mut nodes)?, BASELINE.as_secs_f64());
-    reset(&mut nodes)?;
-    nodes.push(Node::start(member_host.command()?, &dir.join("4.json"), NEW_MEMBER, streams)?);
+    nodes.push(Node::start(&dir.join("4.json"), NEW_MEMBER, streams)?);
     let started = Instant::now();
     nodes[0].ask(
         &json!({"add": "node3", "address": format!("127.0.0.1:{}", ports["node3"]["port"])}),
     )?;
     await_state(&mut nodes[3..], megabytes)?;
-    let seconds = started.elapsed().as_secs_f64();
-    let during = reports(&mut nodes)?;
-    rows.push(Row::new("a new member receives it", started, &during));
-    let source = saved(NEW_MEMBER).ok_or("the new member has not received a snapshot")?;
-    // The plain copy reads from the page cache.
-    io::copy(&mut File::open(&source)?, &mut io::sink())?;
-    reset(&mut nodes[..3])?;
-    let copy_seconds = copy_over_tcp(&source, &data_dir(NEW_MEMBER).join("copy"), member_host)?;
-    let rate_kept_by_copy = rate(&reports(&mut nodes[..3])?, copy_seconds) / idle_rate;
-
-    if replaces {
-        rows.push(replace_snapshots(&mut nodes, saved)?);
-    }
-    Ok(Measurement {
-        rows,
-        copy_seconds,
-        rate_kept_by_copy,
-        rate_kept: rate(&during[..3], seconds) / idle_rate,
-    })
+    rows.push(Row::new("a new member receives it", started, &reports(&mut nodes)?));
+    saved(NEW_MEMBER).ok_or("the new member has not received a snapshot")?;
+    rows.push(replace_snapshots(&mut nodes, saved)?);
+    Ok(rows)
 }
 
 /// Sends long commands until all nodes have replaced their snapshots twice. `saved` returns the
@@ -317,13 +206,8 @@ struct Node {
 }
 
 impl Node {
-    fn start(
-        mut program: Command,
-        config: &Path,
-        number: usize,
-        streams: bool,
-    ) -> io::Result<Node> {
-        let mut process = program
+    fn start(config: &Path, number: usize, streams: bool) -> io::Result<Node> {
+        let mut process = Command::new(std::env::current_exe()?)
             .arg("--node")
             .arg(config)
             .arg(format!("node{number}"))
@@ -371,11 +255,6 @@ fn reports(nodes: &mut [Node]) -> Result<Vec<Report>> {
     nodes.iter_mut().map(|node| Report::parse(&node.ask(&json!("report"))?)).collect()
 }
 
-/// Returns the number of commands per second of all these clients together.
-fn rate(reports: &[Report], seconds: f64) -> f64 {
-    reports.iter().map(|report| report.commands as f64).sum::<f64>() / seconds
-}
-
 /// Writes three large files and syncs them regularly, like nodes that save their snapshots. Returns
 /// the longest time that it takes to sync a small file in the meantime.
 fn sync_under_load(dir: &Path, megabytes: u64) -> io::Result<Duration> {
@@ -402,27 +281,4 @@ fn sync_under_load(dir: &Path, megabytes: u64) -> io::Result<Duration> {
         results.into_iter().collect::<io::Result<()>>()?;
         Ok(longest)
     })
-}
-
-/// Copies a file to another process over a TCP connection. Returns the duration in seconds.
-fn copy_over_tcp(from: &Path, to: &Path, host: &MemberHost) -> Result<f64> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let address = listener.local_addr()?.to_string();
-    let mut receiver = host.command()?.args(["--receive", &address]).arg(to).spawn()?;
-    let mut connection = listener.accept()?.0;
-    let started = Instant::now();
-    io::copy(&mut File::open(from)?, &mut connection)?;
-    drop(connection);
-    if !receiver.wait()?.success() {
-        return Err("the receiver of the copy has failed".into());
-    }
-    Ok(started.elapsed().as_secs_f64())
-}
-
-/// Receives a file from this address, and syncs it.
-fn receive(address: &str, to: &Path) -> Result<()> {
-    let mut connection = TcpStream::connect(address)?;
-    let mut target = File::create(to)?;
-    io::copy(&mut connection, &mut target)?;
-    Ok(target.sync_data()?)
 }

@@ -10,7 +10,6 @@
 //!   --size N          only the cases with values of this size in bytes
 //!   --k N             only the cases with this number of outstanding requests
 //!   --size N --k N    a single case, with this number of outstanding requests
-//!   --snapshot MB     instead of commits, measures a snapshot of this size and a plain TCP copy
 //!   --baseline FILE   another build of this benchmark, which is measured in turn with this one;
 //!                     may be repeated
 //!   --peers FILE      program of `benches/peers`: compares with openraft over TCP
@@ -81,7 +80,6 @@ mod namespaces;
 mod node;
 mod production;
 mod report;
-mod snapshot;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
 
@@ -123,7 +121,6 @@ struct Options {
     seconds: f64,
     size: Option<usize>,
     k: Option<usize>,
-    snapshot_mb: Option<usize>,
     baselines: Vec<PathBuf>,
     peers: Option<PathBuf>,
     production: bool,
@@ -142,7 +139,6 @@ fn options() -> Result<Options, lexopt::Error> {
         seconds: 2.0,
         size: None,
         k: None,
-        snapshot_mb: None,
         baselines: Vec::new(),
         peers: None,
         production: false,
@@ -161,7 +157,6 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("secs") => options.seconds = args.value()?.parse()?,
             Long("size") => options.size = Some(args.value()?.parse()?),
             Long("k") => options.k = Some(args.value()?.parse()?),
-            Long("snapshot") => options.snapshot_mb = Some(args.value()?.parse()?),
             Long("baseline") => options.baselines.push(args.value()?.into()),
             Long("peers") => options.peers = Some(args.value()?.into()),
             Long("production") => options.production = true,
@@ -201,9 +196,9 @@ fn options() -> Result<Options, lexopt::Error> {
     }
     let Settings { machine, on_follower, queries, one_down, .. } = options.settings;
     let others = [machine, on_follower, queries, one_down];
-    if options.production && (others.contains(&true) || options.snapshot_mb.is_some()) {
+    if options.production && others.contains(&true) {
         return Err("--production cannot be combined with --machine, --inline, --follower, \
-                    --queries, --one-down or --snapshot"
+                    --queries or --one-down"
             .into());
     }
     Ok(options)
@@ -240,9 +235,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     if options.busy {
         busy_cores::occupy()?;
     }
-    if let Some(megabytes) = options.snapshot_mb {
-        return measure_snapshot(&options, megabytes);
-    }
     let cases = cases(&options);
     // Declared before the systems, so that it is removed after their processes have ended.
     let target_tmp = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -271,22 +263,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Ok(());
     }
     print_table(&systems, &cases, &figures);
-    Ok(())
-}
-
-fn measure_snapshot(options: &Options, megabytes: usize) -> Result<(), Box<dyn Error>> {
-    let keys = node::config_file(PORT, options.settings);
-    let rounds = snapshot::run(keys, megabytes * 1_000_000, options.rounds)?;
-    println!(
-        "snapshot of {megabytes} MB: {:.2} s, and the client keeps {:.2} of its rate\n\
-         plain TCP copy: {:.2} s, and the client keeps {:.2} of its rate\n\
-         speed of the snapshot relative to the copy: {:.2}",
-        median(rounds.iter().map(|round| round.snapshot.seconds)),
-        median(rounds.iter().map(|round| round.snapshot.rate_kept)),
-        median(rounds.iter().map(|round| round.copy.seconds)),
-        median(rounds.iter().map(|round| round.copy.rate_kept)),
-        median(rounds.iter().map(|round| round.copy.seconds / round.snapshot.seconds))
-    );
     Ok(())
 }
 
