@@ -102,6 +102,12 @@ impl Claimer {
         Ok(id.map(|id| Claim { id, keeper: Arc::clone(keeper) }))
     }
 
+    /// Fails while an outage delays the report of a finished job.
+    pub fn check_finished_jobs(&self) -> Result<(), Error> {
+        let repeats = self.keeper.get().and_then(|it| it.0.call(|it, _| it.repeats_an_end()));
+        if repeats == Some(true) { Err(RequestError::Unknown.into()) } else { Ok(()) }
+    }
+
     /// Records that the program removes the keys with a prefix.
     pub fn forget_prefix(&self, map: &Text, prefix: &str) {
         self.keeper

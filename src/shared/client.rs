@@ -111,10 +111,15 @@ impl SharedClient {
 
     /// Waits until the earlier commands have ended, including the releases of dropped guards, jobs and
     /// waits. Fails with [`Error::Unread`](super::Error::Unread) if a write of this client has failed or
-    /// was refused, and its result was dropped. Each such write is reported once.
+    /// was refused, and its result was dropped. Each such write is reported once. It also fails while an
+    /// outage delays the report of a [finished](super::Job::finish) job.
     pub fn flush(&self) -> Operation<()> {
-        let (ended, connection) = (self.0.connection.earlier_commands(), self.0.connection.clone());
-        Operation::lazy(async move { ended.await.and_then(|()| connection.take_failures()) })
+        let (ended, claimer) = (self.0.connection.earlier_commands(), self.0.clone());
+        Operation::lazy(async move {
+            ended.await?;
+            claimer.connection.take_failures()?;
+            claimer.check_finished_jobs()
+        })
     }
 
     /// Like `flush`, but leaves the failures to a later call.

@@ -180,7 +180,7 @@ impl Connection {
     }
 
     /// Sends a command at once, and returns the wait for its reply.
-    fn start_command(
+    pub fn start_command(
         &self,
         tracking: Tracking,
         action: Result<Action, Error>,

@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::api::client::ledger::Ledger;
-use crate::monotonic_time;
+use crate::api::client::ledger::{Ledger, Tracking};
 use crate::runtime::client_side::Releasable;
 use crate::threads::plain_mutex::PlainMutex;
 use crate::types::encoding::output::Output;
+use crate::{RequestError, monotonic_time};
 
-use super::claimant::{Claimant, Facts, RequestId, Task, WaitId};
+use super::claimant::{Claimant, Facts, Request, RequestId, Task, WaitId};
 use super::connection::Connection;
 use super::error::Error;
-use super::format::ClaimId;
+use super::format::{Action, ClaimId, End};
+use super::writes;
 
 /// Time after a reply at which the thread handles it, together with all that have followed.
 const BATCH_TIME: Duration = Duration::from_millis(10);
@@ -44,8 +45,15 @@ struct State {
     claimant: Claimant,
     /// Does not keep its node or its remote client running.
     connection: Connection,
-    pending: BTreeMap<RequestId, (Reply, Waker)>,
+    pending: BTreeMap<RequestId, Sent>,
     has_handle: bool,
+}
+
+struct Sent {
+    reply: Reply,
+    waker: Waker,
+    /// Whether it reports a finished job. The ledger follows it like a write of the program.
+    is_write: bool,
 }
 
 /// Receives the signals of the replies. Their threads must not wait for the `State`.
@@ -209,9 +217,18 @@ impl Keeper {
             for task in tasks {
                 let sleepers = match task {
                     Task::Send { id, request, timeout, wait } => {
-                        let reply = Box::pin(state.connection.within(timeout).request(request));
+                        let connection = state.connection.within(timeout);
+                        let (reply, is_write): (Reply, _) = match request {
+                            Request::Command(end @ Action::Release { end: End::Done, .. }) => {
+                                let tracking = Tracking::Write(&writes::FINISH);
+                                (Box::pin(connection.start_command(tracking, Ok(end))), true)
+                            }
+                            _ => (Box::pin(connection.request(request)), false),
+                        };
                         let waker = ReplyWaker { bell: Arc::clone(&self.bell), request: id, wait };
-                        state.pending.insert(id, (reply, Arc::new(waker).into()));
+                        state
+                            .pending
+                            .insert(id, Sent { reply, waker: Arc::new(waker).into(), is_write });
                         if let Some((id, reply)) = state.take_reply(id) {
                             state.claimant.on_reply(id, reply, &state.connection.facts());
                         }
@@ -247,7 +264,12 @@ impl Keeper {
 
 impl State {
     fn take_reply(&mut self, id: RequestId) -> Option<(RequestId, Result<Output, Error>)> {
-        let (reply, waker) = self.pending.get_mut(&id)?;
+        let Sent { reply, waker, is_write } = self.pending.get_mut(&id)?;
+        // No repetition can follow. So the result stays unread, and the end reports its failure.
+        if *is_write && self.connection.client_side().ledger().is_ending() {
+            self.pending.remove(&id);
+            return Some((id, Err(RequestError::Stopped.into())));
+        }
         let Poll::Ready(reply) = reply.as_mut().poll(&mut Context::from_waker(waker)) else {
             return None;
         };

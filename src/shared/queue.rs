@@ -244,8 +244,8 @@ impl<J> Job<J> {
     }
 
     /// Like [`done`](Job::done), but returns at once, so that the next [`take`](Queue::take) shares its
-    /// round trip. The client repeats the report in an outage, and its end waits for it. If the job
-    /// is lost before the report arrives, it runs again, and the next call logs this.
+    /// round trip. The client repeats the report in an outage, and its end waits for it, or reports its
+    /// failure. If the job is lost before the report arrives, it runs again, and the next call logs this.
     ///
     /// # Errors
     ///

@@ -17,6 +17,7 @@ pub(super) const SET: WriteKind = unconditional("set");
 pub(super) const PUSH: WriteKind = unconditional("push");
 pub(super) const PUSH_AFTER: WriteKind = unconditional("push_after");
 pub(super) const DISCARD: WriteKind = unconditional("discard");
+pub(super) const FINISH: WriteKind = unconditional("finish");
 pub(super) const CANCEL: WriteKind = unconditional("cancel");
 pub(super) const CLEAR: WriteKind = unconditional("clear");
 pub(super) const REMOVE_ALL: WriteKind = unconditional("remove_all");

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kontiki::shared::{Error, JobState, Loss, MAX_ERROR_BYTES, Queue};
+use kontiki::Remote;
+use kontiki::shared::{Error, JobState, Loss, MAX_ERROR_BYTES, Queue, SharedClient};
 use serde_json::json;
 
 use crate::common::captured_log::captured_log;
@@ -119,15 +120,33 @@ fn a_finished_job_needs_no_answer_and_is_done_after_an_outage() {
         (shared.queue::<u32>("queue"), shared.within(TIMEOUT).queue::<u32>("queue"));
     (0..2).for_each(|job| _ = patient.push(&job).wait().unwrap());
     let job = until_some("a job", || queue.take().wait().ok());
-    cluster.node(1).stop().unwrap();
+    cluster.node(1).stop();
     assert_eq!(job.finish(), Ok(()));
-    assert!(queue.waiting().wait().is_err_and(|error| error.is_outage()));
+    assert!(shared.within(TIMEOUT).flush().wait().is_err_and(|error| error.is_outage()));
     cluster.restart(1);
-    until("the report", || ids(&patient, JobState::Running).is_empty());
+    until("the report", || shared.flush().wait().is_ok());
+    assert!(ids(&patient, JobState::Running).is_empty());
     assert_eq!(ids(&patient, JobState::Waiting).len(), 1);
 
     let (job, id) = (patient.take().wait().unwrap(), ids(&patient, JobState::Running)[0]);
     patient.cancel(id).wait().unwrap();
     job.lost().wait().unwrap();
     assert_eq!(job.finish(), Err(Error::Lost(Loss::Removed)));
+}
+
+#[test]
+fn the_end_of_a_client_reports_a_finished_job_only_if_it_is_unconfirmed() {
+    let cluster = builder(1, json!({})).start();
+    for has_outage in [false, true] {
+        let connection = Remote::connect(&cluster.configs[0]).unwrap();
+        let queue = SharedClient::remote(&connection).lease(HOUR).queue::<u32>("queue");
+        queue.push(&1).wait().unwrap();
+        let job = queue.take().wait().unwrap();
+        if has_outage {
+            cluster.node(0).stop();
+        }
+        job.finish().unwrap();
+        let closed = connection.close(if has_outage { ms(200) } else { TIMEOUT });
+        assert_eq!(closed.is_err_and(|it| it.to_string().contains("finish")), has_outage);
+    }
 }

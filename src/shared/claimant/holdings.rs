@@ -4,7 +4,7 @@
 //! A client can have thousands of claims. So they share their confirmations and one watch, and are
 //! visited together when the first of them is due.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::RequestError;
@@ -51,6 +51,8 @@ pub struct Holdings {
     revoked_until: u64,
     /// Why the cluster no longer had a job that the program has finished without waiting.
     pub unconfirmed_end: Option<Loss>,
+    /// The finished jobs whose reports are repeated after an outage.
+    pub repeated_ends: BTreeSet<ClaimId>,
 }
 
 impl Holdings {
@@ -69,6 +71,7 @@ impl Holdings {
             watch_at: Duration::ZERO,
             revoked_until: 0,
             unconfirmed_end: None,
+            repeated_ends: BTreeSet::new(),
         }
     }
 
@@ -196,14 +199,13 @@ impl Holdings {
                 }
             }
             Topic::Release(id) => {
-                let is_done = |it: &Holding| it.release == Release::Sent(End::Done);
-                if self.by_id.get(&id).is_some_and(is_done)
-                    && let Ok(Ok(Some(fate))) = reply.as_ref().map(reply::of_command)
-                    && let Some(cause) = Loss::of(fate)
-                {
-                    self.unconfirmed_end = Some(cause);
+                let is_repeated = reply.as_ref().is_err_and(|error| error.is_outage());
+                if self.by_id.get(&id).is_some_and(|it| it.release == Release::Sent(End::Done)) {
+                    let fate = reply.and_then(|it| reply::of_command(&it)).ok().flatten();
+                    self.unconfirmed_end = fate.and_then(Loss::of).or(self.unconfirmed_end);
+                    self.repeated_ends.remove(&id);
+                    self.repeated_ends.extend(is_repeated.then_some(id));
                 }
-                let is_repeated = reply.is_err_and(|error| error.is_outage());
                 self.update(id, facts, outbox, |holding| {
                     holding.release = match holding.release {
                         Release::Sent(end) if is_repeated => {
@@ -392,6 +394,7 @@ impl Holdings {
             holding.end(facts.now);
             (holding.is_gone, holding.release) = (true, Release::Finished);
         });
+        self.repeated_ends.remove(&id);
     }
 
     pub fn on_lost(&mut self, id: ClaimId, cause: Loss, facts: &Facts, outbox: &mut Outbox) {

@@ -168,6 +168,11 @@ impl Claimant {
         Ok(self.holdings.unconfirmed_end.take())
     }
 
+    /// Returns whether an outage has delayed a report of `finish`.
+    pub fn repeats_an_end(&self) -> bool {
+        !self.holdings.repeated_ends.is_empty()
+    }
+
     /// Records that a release or a transaction has removed a claim.
     pub fn on_gone(&mut self, id: ClaimId, facts: &Facts) {
         self.holdings.on_gone(id, facts, &mut self.outbox);
