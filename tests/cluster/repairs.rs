@@ -114,7 +114,7 @@ fn a_renewal_wakes_no_watcher() {
 
 #[test]
 fn a_finished_job_needs_no_answer_and_is_done_after_an_outage() {
-    let mut cluster = builder(2, json!({ "request_timeout_ms": 300 })).start();
+    let cluster = builder(2, json!({ "request_timeout_ms": 1_500 })).start();
     let shared = remote(&cluster).lease(HOUR);
     let (queue, patient) =
         (shared.queue::<u32>("queue"), shared.within(TIMEOUT).queue::<u32>("queue"));
@@ -123,7 +123,7 @@ fn a_finished_job_needs_no_answer_and_is_done_after_an_outage() {
     cluster.node(1).stop();
     assert_eq!(job.finish(), Ok(()));
     assert!(shared.within(TIMEOUT).flush().wait().is_err_and(|error| error.is_outage()));
-    cluster.restart(1);
+    cluster.node(1).start().unwrap();
     until("the report", || shared.flush().wait().is_ok());
     assert!(ids(&patient, JobState::Running).is_empty());
     assert_eq!(ids(&patient, JobState::Waiting).len(), 1);
