@@ -47,7 +47,7 @@ class Job(_Claim, Generic[V]):
     def _finish_block(self) -> Pending[None] | None:
         if self._name_in_loop is None:
             return self._finish()
-        self._claim.finish_at_once()  # the next job arrives in the same round trip
+        self._claim.finish_without_wait()  # the next job arrives in the same round trip
         return None
 
     def _give_up(self, error: object) -> None:

@@ -25,7 +25,7 @@ pub enum Output {
     Json(String),
     /// An index, a term, and JSON text.
     Reply(u64, u64, String),
-    /// The JSON text of the other fields of each job, and that of its value.
+    /// A JSON list with the fields of each job except its value, and the JSON text of each value.
     Jobs(String, Vec<String>),
     Claim(Claim),
 }

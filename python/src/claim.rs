@@ -113,7 +113,7 @@ impl Claim {
     }
 
     /// Reports a job as done, without waiting.
-    fn finish_at_once(&self) -> Result<(), Failure> {
+    fn finish_without_wait(&self) -> Result<(), Failure> {
         let Some((Held::Job(job), _client)) = self.take()? else { return Err(has_ended()) };
         Ok(job.finish()?)
     }

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 
 import pytest
 
 from kontiki_raft import Config, Conflict, RaftNode, Shared, SharedClient
+from kontiki_raft._native import decode
 
 
 @pytest.fixture
@@ -68,3 +70,15 @@ def test_prefixes_and_times_to_live(shared):
         shared.transaction().if_empty(keys.prefix("a/")).commit().wait()
     shared.transaction().remove_all(keys.prefix("a/")).commit().wait()
     assert keys.remove_all().wait() == 1
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_decoding_leaves_the_collector_as_it_was(is_enabled):
+    gc.enable() if is_enabled else gc.disable()
+    try:
+        assert decode("[{}]") == [{}]
+        with pytest.raises(ValueError):
+            decode("[")
+        assert gc.isenabled() == is_enabled
+    finally:
+        gc.enable()

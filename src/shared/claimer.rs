@@ -104,8 +104,9 @@ impl Claimer {
 
     /// Fails while an outage delays the report of a finished job.
     pub fn check_finished_jobs(&self) -> Result<(), Error> {
-        let repeats = self.keeper.get().and_then(|it| it.0.call(|it, _| it.repeats_an_end()));
-        if repeats == Some(true) { Err(RequestError::Unknown.into()) } else { Ok(()) }
+        let is_delayed =
+            self.keeper.get().and_then(|it| it.0.call(|it, _| it.has_delayed_report()));
+        if is_delayed == Some(true) { Err(RequestError::Unknown.into()) } else { Ok(()) }
     }
 
     /// Records that the program removes the keys with a prefix.
@@ -195,7 +196,7 @@ impl OwnedClaim {
         self.release_with(end, identity)
     }
 
-    /// Leaves the report that a job is done to the keeper.
+    /// Lets the keeper report that the job is done.
     pub fn finish(self) -> Result<(), Error> {
         let result = self.claim.keeper.call(|it, facts| it.finish(self.claim.id, facts));
         // The thread of the keeper does not log, because a logger can block.

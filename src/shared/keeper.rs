@@ -52,8 +52,8 @@ struct State {
 struct Sent {
     reply: Reply,
     waker: Waker,
-    /// Whether it reports a finished job. The ledger follows it like a write of the program.
-    is_write: bool,
+    /// Whether it reports a finished job. The end of the client treats this like a write of the program.
+    is_job_report: bool,
 }
 
 /// Receives the signals of the replies. Their threads must not wait for the `State`.
@@ -218,7 +218,7 @@ impl Keeper {
                 let sleepers = match task {
                     Task::Send { id, request, timeout, wait } => {
                         let connection = state.connection.within(timeout);
-                        let (reply, is_write): (Reply, _) = match request {
+                        let (reply, is_job_report): (Reply, _) = match request {
                             Request::Command(end @ Action::Release { end: End::Done, .. }) => {
                                 let tracking = Tracking::Write(&writes::FINISH);
                                 (Box::pin(connection.start_command(tracking, Ok(end))), true)
@@ -226,9 +226,10 @@ impl Keeper {
                             _ => (Box::pin(connection.request(request)), false),
                         };
                         let waker = ReplyWaker { bell: Arc::clone(&self.bell), request: id, wait };
-                        state
-                            .pending
-                            .insert(id, Sent { reply, waker: Arc::new(waker).into(), is_write });
+                        state.pending.insert(
+                            id,
+                            Sent { reply, waker: Arc::new(waker).into(), is_job_report },
+                        );
                         if let Some((id, reply)) = state.take_reply(id) {
                             state.claimant.on_reply(id, reply, &state.connection.facts());
                         }
@@ -264,9 +265,10 @@ impl Keeper {
 
 impl State {
     fn take_reply(&mut self, id: RequestId) -> Option<(RequestId, Result<Output, Error>)> {
-        let Sent { reply, waker, is_write } = self.pending.get_mut(&id)?;
-        // No repetition can follow. So the result stays unread, and the end reports its failure.
-        if *is_write && self.connection.client_side().ledger().is_ending() {
+        let Sent { reply, waker, is_job_report } = self.pending.get_mut(&id)?;
+        // An ending client cannot repeat the report. Its result stays unread, so that the ledger passes a
+        // failure on to the program.
+        if *is_job_report && self.connection.client_side().ledger().is_ending() {
             self.pending.remove(&id);
             return Some((id, Err(RequestError::Stopped.into())));
         }

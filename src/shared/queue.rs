@@ -244,8 +244,9 @@ impl<J> Job<J> {
     }
 
     /// Like [`done`](Job::done), but returns at once, so that the next [`take`](Queue::take) shares its
-    /// round trip. The client repeats the report in an outage, and its end waits for it, or reports its
-    /// failure. If the job is lost before the report arrives, it runs again, and the next call logs this.
+    /// round trip. In an outage, the client repeats the report. Until it succeeds,
+    /// [`flush`](super::SharedClient::flush) and the end of the client fail. A loss that only the cluster
+    /// knew of is logged by a later `finish`.
     ///
     /// # Errors
     ///

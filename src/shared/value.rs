@@ -21,7 +21,7 @@ where
             .map(Text::from)
             .map_err(|it| Error::Value(it.to_string()));
     }
-    let text = json::encode_any(value, |json| str::from_utf8(json).map(Text::from));
+    let text = json::encode_allowing_nan(value, |json| str::from_utf8(json).map(Text::from));
     let text = text.and_then(|it| it.map_err(|it| it.to_string())).map_err(Error::Value)?;
     // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
     let compare = |copy: V| {
@@ -39,7 +39,7 @@ where
             without_values(&error)
         ),
     };
-    // This finds only a part of these faults, but it names their causes more exactly.
+    // For NaN, `Some(None)` and untagged enums, `encode_exactly` has a more exact message.
     Err(Error::Value(json::encode_exactly(value, |_| ()).err().unwrap_or(problem)))
 }
 

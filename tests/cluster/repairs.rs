@@ -150,3 +150,18 @@ fn the_end_of_a_client_reports_a_finished_job_only_if_it_is_unconfirmed() {
         assert_eq!(closed.is_err_and(|it| it.to_string().contains("finish")), has_outage);
     }
 }
+
+#[test]
+fn a_finished_job_that_the_cluster_has_cancelled_is_logged_later() {
+    captured_log();
+    let cluster = builder(1, json!({})).start();
+    let queue = remote(&cluster).queue::<u32>("queue");
+    let warning = format!("an earlier job is unconfirmed, because {}", Loss::Removed);
+    until("the warning", || {
+        let (id, job) = (queue.push(&1).wait().unwrap(), queue.take().wait().unwrap());
+        // The report usually leaves before the client learns of the cancellation.
+        let (cancel, _) = (queue.cancel(id), job.finish());
+        assert_eq!(cancel.wait(), Ok(true));
+        captured_log().iter().any(|(_, line)| line.contains(&warning))
+    });
+}

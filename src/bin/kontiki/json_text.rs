@@ -47,7 +47,7 @@ pub fn one_line(json: &RawValue) -> Cow<'_, str> {
 
 /// Like `one_line`, for a job or a published value. The nodes store any text there, so a text that
 /// is not JSON becomes a string.
-pub fn compact_stored(text: &str) -> Cow<'_, str> {
+pub fn stored_as_line(text: &str) -> Cow<'_, str> {
     serde_json::from_str(text).map_or_else(|_| serde_json::json!(text).to_string().into(), one_line)
 }
 
@@ -64,4 +64,15 @@ pub fn fits_64_bits(token: &str) -> bool {
 /// Returns whether the token is an `i128` or a `u128`.
 pub fn fits_128_bits(token: &str) -> bool {
     token.parse::<i128>().is_ok() || token.parse::<u128>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::stored_as_line;
+
+    #[test]
+    fn a_stored_text_becomes_one_line_of_json() {
+        assert_eq!(stored_as_line("[\n\t\"a b\",\r\n1]"), r#"["a b",1]"#);
+        assert_eq!(stored_as_line("no\nJSON"), r#""no\nJSON""#);
+    }
 }

@@ -5,7 +5,7 @@ use kontiki::shared::{LockDelay, Owner, SharedClient, Structure, StructureKind};
 use serde_json::json;
 
 use crate::input::confirm;
-use crate::json_text::compact_stored;
+use crate::json_text::stored_as_line;
 use crate::output::{self, Failure, Format, Outcome, print, table};
 use crate::requests::Session;
 use crate::structures::{UNKNOWN_CLIENT, open};
@@ -87,7 +87,7 @@ fn owner_to_json(owner: &Owner) -> String {
     let Owner { token, label, member, json, .. } = owner;
     let held_for = json!(owner.held_for().map(|it| it.as_secs_f64()));
     let (label, member) = (json!(label), json!(member));
-    let value = compact_stored(json.as_deref().unwrap_or("null"));
+    let value = stored_as_line(json.as_deref().unwrap_or("null"));
     format!(
         r#"{{"held_for_seconds":{held_for},"label":{label},"member":{member},"token":{token},"value":{value}}}"#
     )

@@ -9,7 +9,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::input::confirm;
-use crate::json_text::compact_stored;
+use crate::json_text::stored_as_line;
 use crate::output::{self, Failure, Format, Outcome, print, warn};
 use crate::requests::Session;
 use crate::structures::open;
@@ -91,7 +91,7 @@ fn print_jobs(
 
 /// Returns a line with these fields and the value of a job, which stays text.
 fn job_line(fields: serde_json::Value, json: &str) -> String {
-    let (fields, value) = (fields.to_string(), compact_stored(json));
+    let (fields, value) = (fields.to_string(), stored_as_line(json));
     output::clean(format!(r#"{},"value":{value}}}"#, &fields[..fields.len() - 1])) + "\n"
 }
 

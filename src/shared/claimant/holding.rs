@@ -60,6 +60,8 @@ pub struct Holding {
     pub announcement: Option<(Duration, u64)>,
     pub loss: Option<Loss>,
     pub release: Release,
+    /// Whether its last release has failed in an outage, so that it is sent again.
+    pub repeats_release: bool,
 }
 
 impl Holding {
@@ -116,6 +118,11 @@ impl Holding {
                 _ => Release::Due { end, at: now },
             };
         }
+    }
+
+    /// Returns whether the cluster has yet to confirm that its job is done.
+    pub fn reports_done(&self) -> bool {
+        matches!(self.release, Release::Due { end: End::Done, .. } | Release::Sent(End::Done))
     }
 
     /// Returns the end of a claim that the program has not finished.

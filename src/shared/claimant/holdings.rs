@@ -4,7 +4,7 @@
 //! A client can have thousands of claims. So they share their confirmations and one watch, and are
 //! visited together when the first of them is due.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::RequestError;
@@ -50,9 +50,7 @@ pub struct Holdings {
     /// The number of the last revocation that the watch has returned.
     revoked_until: u64,
     /// Why the cluster no longer had a job that the program has finished without waiting.
-    pub unconfirmed_end: Option<Loss>,
-    /// The finished jobs whose reports are repeated after an outage.
-    pub repeated_ends: BTreeSet<ClaimId>,
+    pub finished_job_loss: Option<Loss>,
 }
 
 impl Holdings {
@@ -70,13 +68,16 @@ impl Holdings {
             watch: None,
             watch_at: Duration::ZERO,
             revoked_until: 0,
-            unconfirmed_end: None,
-            repeated_ends: BTreeSet::new(),
+            finished_job_loss: None,
         }
     }
 
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    pub fn has_delayed_report(&self) -> bool {
+        self.by_id.values().any(|it| it.reports_done() && it.repeats_release)
     }
 
     pub fn deadline(&self) -> Duration {
@@ -200,13 +201,14 @@ impl Holdings {
             }
             Topic::Release(id) => {
                 let is_repeated = reply.as_ref().is_err_and(|error| error.is_outage());
-                if self.by_id.get(&id).is_some_and(|it| it.release == Release::Sent(End::Done)) {
-                    let fate = reply.and_then(|it| reply::of_command(&it)).ok().flatten();
-                    self.unconfirmed_end = fate.and_then(Loss::of).or(self.unconfirmed_end);
-                    self.repeated_ends.remove(&id);
-                    self.repeated_ends.extend(is_repeated.then_some(id));
+                if self.by_id.get(&id).is_some_and(Holding::reports_done)
+                    && let Ok(Some(fate)) = reply.and_then(|it| reply::of_command(&it))
+                    && let Some(cause) = Loss::of(fate)
+                {
+                    self.finished_job_loss = Some(cause);
                 }
                 self.update(id, facts, outbox, |holding| {
+                    holding.repeats_release = is_repeated;
                     holding.release = match holding.release {
                         Release::Sent(end) if is_repeated => {
                             Release::Due { end, at: facts.now + PAUSE }
@@ -311,6 +313,7 @@ impl Holdings {
             announcement: None,
             loss: None,
             release: Release::Unsent,
+            repeats_release: false,
         };
         self.by_id.insert(id, holding);
         id
@@ -394,7 +397,6 @@ impl Holdings {
             holding.end(facts.now);
             (holding.is_gone, holding.release) = (true, Release::Finished);
         });
-        self.repeated_ends.remove(&id);
     }
 
     pub fn on_lost(&mut self, id: ClaimId, cause: Loss, facts: &Facts, outbox: &mut Outbox) {

@@ -160,17 +160,17 @@ impl Claimant {
         Ok(needs_command.then_some(Action::Release { id, end }))
     }
 
-    /// Reports a job as done unless it is lost, and repeats this until it is committed. Returns the
-    /// loss of an earlier job whose report has come too late.
+    /// Reports a job as done unless it is lost, and repeats this until it is committed. If the cluster
+    /// has refused the report of an earlier job since the last call, returns why.
     pub fn finish(&mut self, id: ClaimId, facts: &Facts) -> Result<Option<Loss>, Loss> {
         self.holdings.start_release(id, facts, &mut self.outbox)?;
         self.drop_claim(id, End::Done, facts);
-        Ok(self.holdings.unconfirmed_end.take())
+        Ok(self.holdings.finished_job_loss.take())
     }
 
     /// Returns whether an outage has delayed a report of `finish`.
-    pub fn repeats_an_end(&self) -> bool {
-        !self.holdings.repeated_ends.is_empty()
+    pub fn has_delayed_report(&self) -> bool {
+        self.holdings.has_delayed_report()
     }
 
     /// Records that a release or a transaction has removed a claim.

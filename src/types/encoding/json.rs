@@ -42,7 +42,7 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
 }
 
 /// Like `encode`, but writes NaN as `null`. The caller compares the value with its copy.
-pub(crate) fn encode_any<T: Serialize, K>(
+pub(crate) fn encode_allowing_nan<T: Serialize, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {

@@ -26,10 +26,12 @@ const NOT_FOUND: u8 = 127;
 /// Interval at which the program checks the lock, its processes and its signals.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Sleeps between two checks of a wait that has begun at this time. The pauses grow to `POLL_INTERVAL`,
-/// so that they add at most a sixteenth to a short wait.
+const SHORTEST_PAUSE: Duration = Duration::from_micros(50);
+
+/// Sleeps between two checks, for a sixteenth of the time since the wait has begun. So a short wait ends
+/// soon, and a long one checks every `POLL_INTERVAL`.
 pub fn pause(began_at: Instant) {
-    thread::sleep((began_at.elapsed() / 16).clamp(POLL_INTERVAL / 200, POLL_INTERVAL));
+    thread::sleep((began_at.elapsed() / 16).clamp(SHORTEST_PAUSE, POLL_INTERVAL));
 }
 
 /// The treatment of background processes after a command has ended without a signal.
