@@ -53,6 +53,12 @@ fn a_shared_value_that_would_not_be_read_back_unchanged_is_refused() {
         Integer(i64),
     }
     #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Id {
+        User(u32),
+        Group(u32),
+    }
+    #[derive(Serialize, Deserialize)]
     struct Labeled {
         name: String,
         #[serde(flatten)]
@@ -62,6 +68,7 @@ fn a_shared_value_that_would_not_be_read_back_unchanged_is_refused() {
     let shared = SharedClient::new(&node).within(TIMEOUT);
     assert_refused(&shared, order(1), "expected u32");
     assert_refused(&shared, Number::Integer(i64::MAX), "another value");
+    assert_refused(&shared, Id::Group(1), "another value");
     let labels = [("name".to_string(), "b".to_string())].into();
     assert_refused(&shared, Labeled { name: "a".into(), labels }, "duplicate field");
     assert_refused(&shared, BTreeMap::from([((1, 2), 3)]), "key must be a string");
