@@ -403,13 +403,15 @@ fn take_bytes<'a>(from: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     from.take(length)
 }
 
-/// Appends a result. A value that is too long is replaced by an error.
-pub(super) fn put_result(result: &RequestResult, is_command: bool, out: &mut Vec<u8>) {
+/// Appends a result. A value that is too long is replaced by an error. Returns the length of such a
+/// value in bytes, or else 0.
+pub(super) fn put_result(result: &RequestResult, is_command: bool, out: &mut Vec<u8>) -> usize {
     let RawReply { index, term, output, age } = match result {
         Ok(reply) => reply,
         Err(error) => {
             out.push(0);
-            return put_bytes(&serde_json::to_vec(error).unwrap_or_default(), out);
+            put_bytes(&serde_json::to_vec(error).unwrap_or_default(), out);
+            return 0;
         }
     };
     let json;
@@ -433,7 +435,8 @@ pub(super) fn put_result(result: &RequestResult, is_command: bool, out: &mut Vec
             true => RequestError::NoReply { index: *index, reason },
             false => RequestError::Invalid { reason },
         };
-        return put_result(&Err(error), is_command, out);
+        put_result(&Err(error), is_command, out);
+        return value.len();
     }
     out.push(1);
     let age_us = age.map_or(0, |age| (age.as_micros() as u64).saturating_add(1));
@@ -442,6 +445,7 @@ pub(super) fn put_result(result: &RequestResult, is_command: bool, out: &mut Vec
     }
     out.push(kind as u8);
     put_bytes(value, out);
+    0
 }
 
 pub(super) fn take_result(from: &mut Reader<'_>) -> Result<RequestResult, DecodeError> {

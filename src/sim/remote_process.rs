@@ -185,7 +185,7 @@ pub(super) struct SimHost<'a> {
 
 impl SimHost<'_> {
     /// Passes a result of the engine to the server, unless the call was cancelled.
-    pub(super) fn on_answer(&mut self, server: &mut Server, number: u64, result: &RequestResult) {
+    pub(super) fn on_answer(&mut self, server: &mut Server, number: u64, result: RequestResult) {
         let Some(StartedCall { ticket, commit_index, .. }) = self.calls.remove(&number) else {
             return;
         };

@@ -19,11 +19,10 @@ use crate::types::ids::{NodeId, NodeInstance, Time};
 use crate::types::limit::Limit;
 
 use super::outbox::Outbox;
+use super::ticket::Ticket;
 
 /// A client is disconnected if it is silent for this time, in microseconds.
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
-/// Calls wait while this number of bytes waits for the client.
-const PAUSE_AT_BYTES: Limit<usize> = Limit::new(256 << 10, 1..=100);
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Approximate memory of a queued call without its value, in bytes.
@@ -35,22 +34,6 @@ const MAX_EXPECTED_BYTES: Limit<usize> = Limit::new(16 << 20, 1..=50_000);
 const FIRST_EXPECTED_BYTES: usize = 1 << 20;
 /// Maximum number of started queries. It limits the memory if long replies follow short ones.
 const MAX_QUERIES: Limit<usize> = Limit::new(256, 1..=4);
-
-/// Identifies a call that the host has started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ticket {
-    pub(crate) session: NodeId,
-    number: u64,
-    lane: Lane,
-    is_write: bool,
-}
-
-impl Ticket {
-    /// Returns whether it belongs to a command. These usually end in the order of their starts.
-    pub(crate) fn is_command(self) -> bool {
-        self.is_write && self.lane != Lane::Change
-    }
-}
 
 /// The node that a server serves.
 pub(crate) trait Host {
@@ -124,10 +107,14 @@ impl Session {
         Ticket { session: self.instance.node_id, number, lane, is_write }
     }
 
-    /// Returns the number of calls without a result.
+    fn unencoded_results(&self) -> usize {
+        self.urgent_results.unencoded_count() + self.results.unencoded_count()
+    }
+
+    /// Returns the number of calls without an encoded result.
     pub(super) fn open_calls(&self) -> usize {
         let of_lane = |lane: Lane| self.queued[lane].len() + self.reads[lane].len();
-        self.writes + Lane::ALL.into_iter().map(of_lane).sum::<usize>()
+        self.writes + self.unencoded_results() + Lane::ALL.into_iter().map(of_lane).sum::<usize>()
     }
 
     /// Processes a datagram. Returns whether the client wants a pong.
@@ -195,7 +182,7 @@ impl Session {
             let Some(removed) = self.queued.0.iter_mut().rev().find_map(remove) else { return };
             self.queued_bytes -= removed.bytes;
         }
-        self.answer(self.ticket(number, Lane::Watch, false), &Err(RequestError::Stopped));
+        self.answer(self.ticket(number, Lane::Watch, false), Err(RequestError::Stopped));
     }
 
     /// Returns whether the next call of a lane waits only for room in the node.
@@ -206,7 +193,7 @@ impl Session {
         let expected_bytes = self.reads[lane].len() * self.expected_bytes;
         !self.is_closed
             && self.queued[lane].front().is_some_and(|next| !follows_urgent(next))
-            && results.bytes() < PAUSE_AT_BYTES.get()
+            && results.has_room()
             && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES.get())
     }
 
@@ -234,7 +221,7 @@ impl Session {
     fn start(&mut self, ticket: Ticket, call: Call, host: &mut impl Host) {
         if self.is_limited && ticket.lane != Lane::Report {
             let reason = r#"the config of the node contains "remote_clients": "status""#;
-            return self.answer(ticket, &Err(RequestError::Refused { reason: reason.to_string() }));
+            return self.answer(ticket, Err(RequestError::Refused { reason: reason.to_string() }));
         }
         if ticket.is_write {
             self.writes += 1;
@@ -244,12 +231,12 @@ impl Session {
         }
         match host.start(ticket, call) {
             Some(Err(error)) if ticket.is_command() && error.is_retryable() => self.close(),
-            Some(result) => self.on_result(ticket, &result, host),
+            Some(result) => self.on_result(ticket, result, host),
             None => {}
         }
     }
 
-    pub(super) fn on_result(&mut self, ticket: Ticket, result: &RequestResult, host: &impl Host) {
+    pub(super) fn on_result(&mut self, ticket: Ticket, result: RequestResult, host: &impl Host) {
         if ticket.is_write {
             self.writes -= 1;
         } else if !self.reads[ticket.lane].remove(&ticket.number) {
@@ -262,18 +249,26 @@ impl Session {
         self.answer(ticket, result);
     }
 
-    fn answer(&mut self, ticket: Ticket, result: &RequestResult) {
-        if self.is_closed {
-            return;
-        }
+    fn answer(&mut self, ticket: Ticket, result: RequestResult) {
         let results =
             if ticket.lane.overtakes() { &mut self.urgent_results } else { &mut self.results };
-        let bytes = results.push(ticket.number, result, ticket.is_command());
-        self.is_closed |= results.bytes() > MAX_UNSENT_BYTES;
-        if !ticket.is_write && ticket.lane != Lane::Watch {
-            let decayed = self.expected_bytes - self.expected_bytes / 16;
-            self.expected_bytes =
-                bytes.max(decayed).max(MAX_EXPECTED_BYTES.get() / MAX_QUERIES.get());
+        results.push(ticket, result);
+        self.encode_results();
+    }
+
+    /// Encodes results until the turns of both outboxes end.
+    fn encode_results(&mut self) {
+        for results in [&mut self.urgent_results, &mut self.results] {
+            while !self.is_closed
+                && let Some((ticket, bytes)) = results.encode_next()
+            {
+                self.is_closed = results.bytes() > MAX_UNSENT_BYTES;
+                if !ticket.is_write && ticket.lane != Lane::Watch {
+                    let decayed = self.expected_bytes - self.expected_bytes / 16;
+                    self.expected_bytes =
+                        bytes.max(decayed).max(MAX_EXPECTED_BYTES.get() / MAX_QUERIES.get());
+                }
+            }
         }
     }
 
@@ -300,6 +295,9 @@ impl Session {
         network: &mut impl Network,
         now: Time,
     ) -> Option<Time> {
+        self.encode_results();
+        self.urgent_results.start_turn();
+        self.results.start_turn();
         self.link.update(now);
         while self.link.has_room()
             && let Some(message) = self.urgent_results.pop().or_else(|| self.results.pop())
@@ -309,7 +307,8 @@ impl Session {
         self.link.flush(network, now);
         let idle_at = self.heard_at.plus(IDLE_TIMEOUT_US);
         if !self.is_closed && now < idle_at {
-            return Some(self.link.deadline().min(idle_at));
+            let due_at = if self.unencoded_results() > 0 { now } else { self.link.deadline() };
+            return Some(due_at.min(idle_at));
         }
         self.close();
         self.link.send_unordered(&[MessageKind::Close as u8], now);

@@ -247,7 +247,7 @@ pub(super) fn run(
                 }
                 ServerInput::Answered(Some(ticket)) => {
                     if let Some(result) = host.take_other(ticket) {
-                        server.on_result(ticket, &result, &host);
+                        server.on_result(ticket, result, &host);
                     }
                 }
                 ServerInput::Answered(None) => {}
@@ -255,7 +255,7 @@ pub(super) fn run(
             }
         }
         while let Some((ticket, result)) = host.take_command(&waker) {
-            server.on_result(ticket, &result, &host);
+            server.on_result(ticket, result, &host);
         }
         let now = started_at.elapsed();
         if is_stopping {
@@ -264,7 +264,7 @@ pub(super) fn run(
         deadline = server.flush(&mut host, &mut socket, now);
         // The flush may have started the oldest command, which has no waker yet.
         if let Some((ticket, result)) = host.take_command(&waker) {
-            server.on_result(ticket, &result, &host);
+            server.on_result(ticket, result, &host);
             deadline = now;
         }
     }

@@ -112,7 +112,7 @@ impl SimWorld {
                     server.on_datagram((&mut bytes, from), &mut host, &mut sent, *time);
                 }
                 ServerInput::Datagram(..) => {}
-                ServerInput::Answered(ticket, result) => host.on_answer(server, ticket, &result),
+                ServerInput::Answered(ticket, result) => host.on_answer(server, ticket, result),
             }
         }
         if host.engine.is_none() {

@@ -108,3 +108,39 @@ fn local_queries_do_not_wait_for_linearizable_ones() {
     world.run(SECOND);
     assert!(world.nodes[0].host.started.iter().any(|(_, call)| call.lane() == Lane::Local));
 }
+
+/// One thread serves all clients, and answers no ping while it encodes replies.
+#[test]
+fn many_long_replies_are_encoded_between_the_results_of_other_clients() {
+    let mut world = World::new(1);
+    let other = world.add_client();
+    let queries = Vec::from_iter((0..16).map(|_| world.request(Request::query(&()), HOUR)));
+    world.run(SECOND);
+    let command = world.call(other, Call::Request(Request::from(1)), None, HOUR);
+    world.run(SECOND);
+    (0..16).for_each(|_| world.nodes[0].answer(0, &reply(300_000)));
+    world.nodes[0].answer(0, &reply(0));
+    world.step();
+    let stored = BTreeMap::from(world.nodes[0].server.stored());
+    assert!(stored["bytes"] < 600_000, "{stored:?}");
+    world.run(2 * MS);
+    world.assert_outcome(&command, "ok");
+    world.run(5 * SECOND);
+    queries.iter().for_each(|query| world.assert_outcome(query, "ok"));
+}
+
+/// Replies count towards the limits of the memory only after they are encoded.
+#[test]
+fn no_command_of_a_client_starts_while_its_replies_wait_to_be_encoded() {
+    let mut world = World::new(1);
+    world.nodes[0].host.room = 16;
+    let _commands = Vec::from_iter((0..17).map(|_| world.request(1, HOUR)));
+    world.run(SECOND);
+    // Such a reply is encoded, and then replaced by a short error.
+    world.nodes[0].answer_all(&reply(17 << 20));
+    world.step();
+    world.step();
+    assert_eq!(world.nodes[0].requests().count(), 0);
+    world.run(5 * SECOND);
+    assert_eq!(world.nodes[0].requests().count(), 1);
+}
