@@ -250,8 +250,9 @@ impl Session {
     }
 
     fn answer(&mut self, ticket: Ticket, result: RequestResult) {
-        let results =
-            if ticket.lane.overtakes() { &mut self.urgent_results } else { &mut self.results };
+        // A change can stop the node. Its result would then be lost behind long replies.
+        let overtakes = ticket.lane.overtakes() || ticket.lane == Lane::Change;
+        let results = if overtakes { &mut self.urgent_results } else { &mut self.results };
         results.push(ticket, result);
         self.encode_results();
     }

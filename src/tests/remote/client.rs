@@ -180,9 +180,12 @@ fn long_round_trips_work_and_keep_their_connections() {
         world.run(60 * SECOND);
         world.nodes.iter_mut().for_each(|node| node.answer_all(&reply(0)));
         world.run(round_trip_us);
-        world.assert_outcome(&command, "ok");
+        world.assert_ok(&command);
         // Without any answer, a status waits for an eighth of the request timeout.
-        world.assert_outcome(&status, if round_trip_us < SECOND { "ok" } else { "node1 does not" });
+        match round_trip_us < SECOND {
+            true => world.assert_ok(&status),
+            false => world.assert_outcome(&status, "node1 does not"),
+        }
         assert_eq!(world.clients[0].stored_calls(), 0);
     }
 }
@@ -236,5 +239,5 @@ fn the_window_doubles_in_both_directions_although_the_round_trips_are_long() {
     world.run((3 + 7) * 700 * MS);
     world.nodes[0].answer_all(&reply(200_000));
     world.run(7 * 700 * MS);
-    world.assert_outcome(&call, "ok");
+    world.assert_ok(&call);
 }

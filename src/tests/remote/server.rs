@@ -124,9 +124,9 @@ fn many_long_replies_are_encoded_between_the_results_of_other_clients() {
     let stored = BTreeMap::from(world.nodes[0].server.stored());
     assert!(stored["bytes"] < 600_000, "{stored:?}");
     world.run(2 * MS);
-    world.assert_outcome(&command, "ok");
+    world.assert_ok(&command);
     world.run(5 * SECOND);
-    queries.iter().for_each(|query| world.assert_outcome(query, "ok"));
+    queries.iter().for_each(|query| world.assert_ok(query));
 }
 
 /// Replies count towards the limits of the memory only after they are encoded.
@@ -143,4 +143,19 @@ fn no_command_of_a_client_starts_while_its_replies_wait_to_be_encoded() {
     assert_eq!(world.nodes[0].requests().count(), 0);
     world.run(5 * SECOND);
     assert_eq!(world.nodes[0].requests().count(), 1);
+}
+
+/// A client cannot repeat a change at another node.
+#[test]
+fn a_node_that_stops_sends_the_result_of_a_change_before_long_replies() {
+    let mut world = World::new(1);
+    let _query = world.request(Request::query(&()), HOUR);
+    world.run(SECOND);
+    let change = world.request(Request::remove_member("node0"), HOUR);
+    world.run(SECOND);
+    world.nodes[0].answer(0, &reply(1 << 20));
+    world.nodes[0].answer(0, &reply(0));
+    world.stop(0);
+    world.run(10 * MS);
+    world.assert_ok(&change);
 }
