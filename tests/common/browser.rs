@@ -16,6 +16,9 @@ use super::temp_dir::TempDir;
 /// Longest time to wait for anything.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
+/// Chromium can fail during its own start, before it has opened any page.
+const MAX_STARTS: u32 = 3;
+
 /// A browser with one open page.
 pub struct Browser {
     child: Child,
@@ -33,43 +36,12 @@ impl Browser {
     /// Starts Chromium. Returns `None` if the program cannot be run, for example because it is not
     /// installed.
     pub fn start() -> Option<Browser> {
-        let profile = TempDir::new();
-        let child = Command::new("chromium")
-            .args([
-                "--headless=new",
-                "--remote-debugging-port=0",
-                "--no-first-run",
-                "--disable-gpu",
-            ])
-            // The sandbox does not work for root. The browser only opens pages of this program.
-            .args(["--no-sandbox", "--disable-dev-shm-usage", "--disable-extensions"])
-            .arg(format!("--user-data-dir={}", profile.path().display()))
-            .arg("about:blank")
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .ok()?;
-        // Chromium writes its port and the path of its socket to this file when it is ready.
-        let file = profile.path().join("DevToolsActivePort");
-        let mut child = Some(child);
-        let deadline = Instant::now() + TIMEOUT;
-        let (port, path) = loop {
-            let text = fs::read_to_string(&file).unwrap_or_default();
-            if let Some((port, path)) = text.trim_end().split_once('\n') {
-                break (port.to_string(), path.to_string());
-            }
-            if Instant::now() > deadline {
-                end(child.as_mut().expect("the browser was started"));
-                panic!("timed out after {TIMEOUT:?} waiting for Chromium");
-            }
-            thread::sleep(Duration::from_millis(20));
-        };
+        let (child, profile, address) = launch()?;
+        let (port, path) = address.split_once('\n').expect("two lines");
         let stream = TcpStream::connect(format!("127.0.0.1:{port}")).expect("Chromium listens");
         stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout above zero");
         let url = format!("ws://127.0.0.1:{port}{path}");
         let (socket, _) = tungstenite::client(url, stream).expect("a WebSocket handshake");
-        let child = child.take().expect("the browser was started");
         let problems = VecDeque::new();
         let mut browser =
             Browser { child, socket, last_id: 0, session: None, problems, _profile: profile };
@@ -186,6 +158,41 @@ impl Browser {
         self.run("0");
         self.problems.drain(..).collect()
     }
+}
+
+/// Returns a running Chromium with its profile, and two lines: its port and the path of its socket.
+fn launch() -> Option<(Child, TempDir, String)> {
+    for _ in 0..MAX_STARTS {
+        let profile = TempDir::new();
+        let log = profile.path().join("errors.txt");
+        let mut child = Command::new("chromium")
+            .args(["--headless=new", "--remote-debugging-port=0", "--no-first-run"])
+            .args(["--disable-gpu", "--disable-dev-shm-usage", "--disable-extensions"])
+            .args(["--disable-background-networking", "--disable-component-update"])
+            // The sandbox does not work for root. The browser only opens pages of this program.
+            .arg("--no-sandbox")
+            .arg(format!("--user-data-dir={}", profile.path().display()))
+            .arg("about:blank")
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(fs::File::create(&log).expect("a file in the profile"))
+            .spawn()
+            .ok()?;
+        // Chromium writes this file when it is ready.
+        let file = profile.path().join("DevToolsActivePort");
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline && matches!(child.try_wait(), Ok(None)) {
+            let address = fs::read_to_string(&file).unwrap_or_default().trim_end().to_string();
+            if address.contains('\n') {
+                return Some((child, profile, address));
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        let (status, errors) = (child.try_wait(), fs::read_to_string(&log).unwrap_or_default());
+        println!("Chromium has not started, with the exit status {status:?}:\n{errors}");
+        end(&mut child);
+    }
+    panic!("Chromium has not started in {MAX_STARTS} attempts");
 }
 
 fn end(child: &mut Child) {
