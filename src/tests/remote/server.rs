@@ -138,8 +138,9 @@ fn no_command_of_a_client_starts_while_its_replies_wait_to_be_encoded() {
     world.run(SECOND);
     // Such a reply is encoded, and then replaced by a short error.
     world.nodes[0].answer_all(&reply(17 << 20));
-    world.step();
-    world.step();
+    for _ in 0..2 {
+        assert_eq!(world.step(), world.now, "the server sleeps before the next turn");
+    }
     assert_eq!(world.nodes[0].requests().count(), 0);
     world.run(5 * SECOND);
     assert_eq!(world.nodes[0].requests().count(), 1);
