@@ -6,18 +6,15 @@
 //! committed in the meantime. A slow `apply` therefore does not delay heartbeats. The runtime may
 //! also perform such a job in the event loop (`inline_apply_ms`), which the engine does not notice.
 
-use std::sync::Arc;
 use std::{fmt, io};
 
 use crate::api::client::{RequestResult, StateQuery};
-use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::api::inner_ticks;
 use crate::api::state_machine::StateView;
-use crate::rsm::{Comparison, MachineDigest, ReplicatedState, SessionOutcome, StateFaults};
+use crate::rsm::{AppliedState, MachineDigest, ReplicatedState, SessionOutcome};
 use crate::types::encoding::snapshot::{self, SnapshotDraft, SnapshotSink};
 use crate::types::ids::{Index, Term};
-use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::{LivenessChange, LivenessTable};
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::Membership;
@@ -77,12 +74,12 @@ impl PendingSnapshot {
         draft.set_state(replica.encode());
         // If the state machine's own storage were older than a complete snapshot, a restart would
         // restore the whole state.
-        let is_persisted = replica.persist()?;
+        let is_persisted = replica.machine.persist(replica.applied())?;
         if is_persisted && !is_complete {
             draft.set_incomplete();
             return Ok(PendingSnapshot { draft, view: None });
         }
-        Ok(PendingSnapshot { view: replica.state_view()?, draft })
+        Ok(PendingSnapshot { view: replica.machine.state_view(at.0)?, draft })
     }
 
     /// Writes the snapshot to the sink that `create` returns. `create` receives index and term of
@@ -150,33 +147,6 @@ impl<S: SnapshotSink, F: Fn() -> bool> SnapshotSink for StoppableSink<S, F> {
     }
 }
 
-/// The state after the last applied entry, as far as the engine needs it.
-#[derive(Debug, Default)]
-pub(crate) struct AppliedState {
-    /// The index of this entry.
-    pub(crate) index: Index,
-    /// The newest client entry.
-    pub(crate) newest: Option<Entry>,
-    /// Number of client entries since the last one of this node's session, or `None` if no session
-    /// is open.
-    pub(crate) session_age: Option<u64>,
-    /// This node's session and its floor.
-    pub(crate) session_floor: Option<(Index, u64)>,
-    /// The cluster time of the last tick, in microseconds.
-    pub(crate) time_us: u64,
-    /// The cluster time at which the state machine needs a tick, in microseconds.
-    pub(crate) next_tick_us: Option<u64>,
-    /// Number of the last ticks that the state machine has not requested.
-    pub(crate) unrequested_ticks: u64,
-    /// Number of client entries that were ever applied.
-    pub(crate) client_entries: u64,
-    pub(crate) faults: StateFaults,
-    /// The newest comparison of the states.
-    pub(crate) comparison: Option<Arc<Comparison>>,
-    /// Whether a snapshot must follow at once, to save the faults.
-    pub(crate) needs_snapshot: bool,
-}
-
 /// The results of a job.
 #[derive(Debug)]
 pub(crate) struct ApplyResult {
@@ -231,14 +201,14 @@ pub(crate) struct Applier {
 impl Applier {
     /// Creates an applier that applies entries in the engine.
     pub(crate) fn here(replica: ReplicatedState) -> Applier {
-        let machine_applied_index = Index(replica.machine_applied_index());
+        let machine_applied_index = replica.machine.contains();
         let (replica, outcomes) = (Box::new(replica), Vec::new());
         Applier::new(ApplyMode::Here { replica, outcomes }, machine_applied_index)
     }
 
     /// Creates an applier whose jobs are performed by the thread that owns this replica.
     pub(crate) fn elsewhere(replica: &ReplicatedState) -> Applier {
-        Applier::new(ApplyMode::Elsewhere { busy: false }, Index(replica.machine_applied_index()))
+        Applier::new(ApplyMode::Elsewhere { busy: false }, replica.machine.contains())
     }
 
     fn new(mode: ApplyMode, machine_applied_index: Index) -> Applier {
@@ -362,7 +332,8 @@ fn perform_with<'a>(
         return Some(ApplyResult { is_finished: true, failure: Some(failure), ..so_far });
     }
     // If this fails, the snapshot is restored again at the next start.
-    let mut is_persistent = job.restore.is_some() && replica.persist().unwrap_or(false);
+    let mut is_persistent =
+        job.restore.is_some() && replica.machine.persist(replica.applied()).unwrap_or(false);
     let mut liveness_changes = job.liveness_changes.iter().peekable();
     let first_applied = replica.applied();
     for (index, LogEntry { term, payload }) in entries {
@@ -370,38 +341,24 @@ fn perform_with<'a>(
             Payload::Client(operation) => {
                 replica.apply(index, *term, operation, &mut results.outcomes);
             }
-            Payload::Internal(internal) => {
-                replica.skip(index, *term);
-                match internal {
-                    InternalEntry::Members(members) => {
-                        replica.set_program_version(members.versions.program);
-                        replica.set_feature_level(members.versions.features);
-                        replica.set_cluster_created(members.created_us);
-                    }
-                    InternalEntry::Tick(time_us) => replica.tick(*time_us),
-                    InternalEntry::Restored(time_us) => replica.on_cluster_restore(*time_us),
-                    InternalEntry::Empty
-                    | InternalEntry::Liveness(_)
-                    | InternalEntry::Tagged(_) => {}
-                }
-            }
+            Payload::Internal(internal) => replica.apply_internal(index, *term, internal),
         }
-        if let Some(failure) = replica.failure() {
+        if let Some(failure) = replica.machine.failure() {
             let failure = Some(failure.to_string());
             let so_far = ApplyResult::so_far(replica, results);
             return Some(ApplyResult { is_finished: true, failure, ..so_far });
         }
         while let Some(change) = liveness_changes.next_if(|change| change.index <= index) {
-            replica.on_liveness_change(change);
+            replica.machine.on_liveness_change(change);
         }
-        replica.follow_next_tick();
+        replica.machine.follow_next_tick(index);
         if !continues(replica, &mut results, false) {
             return None;
         }
     }
-    replica.read_next_tick();
+    replica.machine.read_next_tick(replica.applied());
     // A state machine that was ahead of the log at the start could not persist its state earlier.
-    let machine_index = Index(replica.machine_applied_index());
+    let machine_index = replica.machine.contains();
     let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
     let has_queries = !queries.is_empty();
     let reads_whole_state = job.needs_digest || job.snapshot.is_some();
@@ -410,25 +367,17 @@ fn perform_with<'a>(
         return None;
     }
     if has_caught_up {
-        is_persistent = replica.persist().unwrap_or(false);
+        is_persistent = replica.machine.persist(replica.applied()).unwrap_or(false);
     }
-    replica.wake_watches(&mut results.query_results);
+    replica.machine.wake_watches(replica.applied_entry(), &mut results.query_results);
     let mut performed_queries = 0;
     for (number, query) in queries.iter() {
         if !query.may_wait() && !has_time() {
             break;
         }
         performed_queries += 1;
-        let result = match query {
-            StateQuery::Json(json) => Some(replica.query(json)),
-            StateQuery::Id(id) => Some(replica.lookup(id)),
-            StateQuery::Watch(json) => replica.watch(*number, json),
-            StateQuery::Function(reader) | StateQuery::Condition(reader) => {
-                replica.read(&**reader).map(Ok)
-            }
-        };
         // A condition without a result is checked again after the next entries.
-        if let Some(result) = result {
+        if let Some(result) = replica.answer(*number, query) {
             results.query_results.push((*number, result));
         }
         if !continues(replica, &mut results, false) {
@@ -475,8 +424,7 @@ fn restore(
     restore().map_err(|error: BoxError| {
         format!("cannot restore the state from the snapshot at {index}: {error}")
     })?;
-    replica.set_feature_level(snapshot.members.versions.features);
-    replica.set_cluster_created(snapshot.members.created_us);
+    replica.set_members(&snapshot.members);
     match replica.applied_entry() == (index, term) {
         true => Ok(()),
         false => {
@@ -492,19 +440,7 @@ impl ApplyResult {
         ApplyResult {
             is_finished: false,
             duration_us: 0,
-            state: AppliedState {
-                index: replica.applied(),
-                newest: replica.newest().cloned(),
-                session_age: replica.own_session_age(),
-                session_floor: replica.own_floor(),
-                time_us: replica.time_us(),
-                next_tick_us: replica.tick_requests().next_us(),
-                unrequested_ticks: replica.tick_requests().unrequested(),
-                client_entries: replica.client_entries(),
-                faults: replica.faults(),
-                comparison: replica.comparison().cloned(),
-                needs_snapshot: replica.needs_snapshot(),
-            },
+            state: replica.summary(),
             outcomes,
             query_results,
             has_used_query_time: false,
@@ -524,11 +460,13 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::api::entry::Entry;
     use crate::api::error::BoxError;
     use crate::api::state_machine::StateMachine;
     use crate::api::status::{Liveness, MemberRole};
     use crate::types::encoding::command_buf::CommandBuf;
     use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
+    use crate::types::internal_entry::InternalEntry;
     use crate::types::membership::Member;
     use crate::types::operation;
 

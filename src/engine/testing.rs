@@ -18,7 +18,6 @@ use super::{Engine, EngineConfig, Persistence};
 pub(crate) use super::applier::PendingSnapshot;
 #[cfg(test)]
 pub(crate) use super::{
-    applier::AppliedState,
     compaction::Snapshotter,
     requests::{PendingRequests, TimeoutCauses},
     ticks::Ticks,

@@ -229,7 +229,7 @@ fn widen(hash: u32) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ValueRef;
+    use super::super::value_cache::ValueRef;
     use super::*;
     use crate::types::ids::Term;
 

@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 
+use crate::api::client::{RequestResult, StateQuery};
+use crate::api::entry::Entry;
 use crate::api::error::BoxError;
 use crate::types::encoding::reader::Reader;
-use crate::types::ids::Index;
+use crate::types::ids::{Index, Term};
 
 use super::request_ids::{RequestIds, read_record};
 use super::sessions::Sessions;
@@ -39,7 +41,7 @@ impl ReplicatedState {
     /// Returns a snapshot of the current state, followed by that of the state machine.
     pub fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
         let mut bytes = self.encode().concat();
-        if let Some(view) = self.state_view()? {
+        if let Some(view) = self.machine.state_view(self.applied())? {
             view(&mut bytes)?;
         }
         Ok(bytes)
@@ -83,8 +85,38 @@ impl ReplicatedState {
         self.state.values.bytes()
     }
 
-    pub fn own_sessions(&self) -> &VecDeque<Index> {
-        &self.own_sessions
+    /// Returns the remembered sessions of this node, the newest first.
+    pub fn own_sessions(&self) -> VecDeque<Index> {
+        Vec::from_iter(self.own.oldest_first()).into_iter().rev().collect()
+    }
+
+    /// Applies an internal entry without an effect.
+    pub fn skip(&mut self, index: Index, term: Term) {
+        self.state.advance(index, term);
+    }
+
+    pub fn set_feature_level(&mut self, feature_level: u32) {
+        self.feature_level = feature_level;
+    }
+
+    pub fn set_program_version(&mut self, program_version: u32) {
+        self.state.program_version = program_version;
+    }
+
+    pub fn query(&mut self, json: &[u8]) -> RequestResult {
+        self.answer(0, &StateQuery::Json(json.into())).expect("only watches and conditions wait")
+    }
+
+    pub fn lookup(&self, id: &str) -> RequestResult {
+        self.state.lookup(id)
+    }
+
+    pub fn session_age(&self, session: Index) -> Option<u64> {
+        self.state.session_age(session)
+    }
+
+    pub fn newest(&self) -> Option<&Entry> {
+        self.state.newest.as_ref()
     }
 }
 

@@ -86,9 +86,9 @@ impl ApplyThread {
     ) -> Result<ApplyThread, Error> {
         let (tasks, task_queue) = crossbeam_channel::unbounded();
         let name = format!("{}{MACHINE_THREAD}", mailbox.name);
-        let (thread_mailbox, monitor) = (Arc::clone(mailbox), Arc::clone(rsm.callback_monitor()));
+        let (thread_mailbox, monitor) = (Arc::clone(mailbox), Arc::clone(rsm.machine.monitor()));
         let should_stop = Arc::<AtomicBool>::default();
-        let machine_index = rsm.machine_applied_index();
+        let machine_index = rsm.machine.contains().0;
         let thread_worker = Worker::new(rsm, snapshot_writer, &should_stop);
         let worker = Arc::downgrade(&thread_worker);
         let thread_main = move || {
@@ -282,7 +282,7 @@ impl Worker {
         let outcome = catch_unwind(AssertUnwindSafe(perform));
         let duration_us = stopwatch.elapsed().as_micros() as u64;
         mailbox.recorder.record_shared_bytes(inner_ticks::take_bytes());
-        mailbox.recorder.record_codec_failures(rsm.take_codec_failures());
+        mailbox.recorder.record_codec_failures(rsm.machine.take_codec_failures());
         if has_entries {
             mailbox.recorder.apply_time.record(duration_us);
         }
@@ -322,7 +322,7 @@ impl Worker {
             Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
                 let message = callback_guard::panic_message(&*panic);
-                let CallbackInProgress { callback, index, .. } = rsm.callback_monitor().last_call();
+                let CallbackInProgress { callback, index, .. } = rsm.machine.monitor().last_call();
                 JobEnd::Panicked(format!("{callback} panicked at entry {index}: {message}"))
             }
         }

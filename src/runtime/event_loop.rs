@@ -137,7 +137,7 @@ impl<'a> EventLoop<'a> {
         let rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
         if let Some(saved) = saved.as_ref().filter(|_| wal.is_some()) {
-            check_machine_index(Index(rsm.machine_applied_index()), saved)?;
+            check_machine_index(rsm.machine.contains(), saved)?;
         }
         let (applier, apply_thread) = if has_callbacks {
             let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);

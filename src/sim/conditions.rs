@@ -41,11 +41,12 @@ pub(super) fn check_pending(
     // machine had applied before the start.
     let applied = node.engine.applied();
     if applied < node.engine.cluster().raft().log().base_index()
-        || applied.0 < thread.rsm.machine_applied_index()
+        || applied < thread.rsm.machine.contains()
     {
         return Ok(());
     }
-    let met = pending.find(|condition| thread.rsm.read(condition).is_some());
+    let at = thread.rsm.applied_entry();
+    let met = pending.find(|condition| thread.rsm.machine.read(condition, at).is_some());
     ensure(&CONDITIONS_ARE_ANSWERED, met.is_none(), || {
         let index = met.map_or(0, |condition| condition.0);
         format!("has applied entry {applied}, but a client still waits for entry {index}")

@@ -18,10 +18,10 @@ use serde_json::json;
 use crate::api::client::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
-use crate::engine::applier::AppliedState;
+
 use crate::engine::legacy;
 use crate::raft::log::Log;
-use crate::rsm::{Comparison, Verdict};
+use crate::rsm::{AppliedState, Comparison, Verdict};
 use crate::types::encoding::output::Output;
 use crate::types::ids::{BootId, Index, Time};
 use crate::types::log_entry::Payload;

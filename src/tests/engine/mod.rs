@@ -35,12 +35,13 @@ use crate::cluster::diagnostics::trace::TraceEvent;
 use crate::cluster::peers::PeerConfig;
 use crate::cluster::wire::message::{ConfChangeOutcome, ConfChangeReply};
 use crate::cluster::wire::message::{Envelope, Message};
-use crate::engine::testing::{AppliedState, PendingRequests, Ticks, TimeoutCauses};
+use crate::engine::testing::{PendingRequests, Ticks, TimeoutCauses};
 use crate::engine::{
     Applier, ApplyResult, Engine, EngineConfig, EngineOutput, Persistence, perform,
 };
 use crate::raft::PersistedState;
 use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
+use crate::rsm::AppliedState;
 use crate::rsm::ReplicatedState;
 use crate::sim::engine_cluster::Network;
 use crate::sim::harness::{MILLISECOND, SECOND};

@@ -54,7 +54,7 @@ impl Node {
             Some(other) => panic!("{other:?}"),
             None => {
                 assert_eq!(
-                    self.rsm.own_floor(),
+                    self.rsm.summary().session_floor,
                     Some((Index(1), seq + 1)),
                     "the command has ended"
                 );

@@ -39,7 +39,7 @@ fn the_validator_decides_from_feature_level_3_on() {
         rsm.apply(Index(1), Term(1), &operation::open(instance(1)), &mut Vec::new());
         let command = crate::types::testing::command(CommandBuf::new(b"7"), None, Index(1), 1, 1);
         rsm.apply(Index(2), Term(1), &command, &mut Vec::new());
-        assert_eq!(rsm.faults().skipped_until, skipped_until, "level {level}");
+        assert_eq!(rsm.summary().faults.skipped_until, skipped_until, "level {level}");
     }
 }
 
@@ -90,7 +90,7 @@ fn pay(level: u32, applied: u64, json: &str) -> (bool, Value) {
     let buf = CommandBuf::new(json.as_bytes());
     let command = crate::types::testing::command(buf, Some("a"), Index(1), 1, 1);
     rsm.apply(Index(2), Term(1), &command, &mut Vec::new());
-    (rsm.faults().skipped_until > 0, rsm.lookup("a").expect("a reply").decode().value)
+    (rsm.summary().faults.skipped_until > 0, rsm.lookup("a").expect("a reply").decode().value)
 }
 
 #[test]

@@ -356,7 +356,7 @@ proptest! {
             let outcomes = step(&mut rsm, *term, next);
             step(&mut other, *term, next);
             prop_assert_eq!(outcomes, model.apply(index, *term, next), "at {} {:?}", index, next);
-            prop_assert_eq!(rsm.client_entries(), model.now);
+            prop_assert_eq!(rsm.summary().client_entries, model.now);
             prop_assert_eq!(rsm.applied(), Index(index));
             prop_assert_eq!(rsm.newest().map_or(Value::Null, |e| e.value()), model.newest.clone());
             prop_assert_eq!(rsm.cached_bytes(), model.bytes(None));

@@ -13,7 +13,7 @@ fn the_id_of_a_session_is_the_index_of_its_first_entry() {
     assert_eq!(step(&mut rsm, 2, &command(3, 1, 4)), [], "applied, for another node");
     assert_eq!(newest(&rsm), Some(6));
     assert_eq!(newest(&rsm), Some(rsm.applied().0));
-    assert_eq!(rsm.client_entries(), 5);
+    assert_eq!(rsm.summary().client_entries, 5);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn every_entry_that_names_a_session_renews_it() {
     step(&mut rsm, 1, &TestEntry::Undecodable);
     step(&mut rsm, 1, &TestEntry::Undecodable);
     assert_eq!(step(&mut rsm, 1, &TestEntry::Undecodable), expired(1));
-    assert_eq!(rsm.faults().skipped_until, 0, "all nodes ignore these entries");
+    assert_eq!(rsm.summary().faults.skipped_until, 0, "all nodes ignore these entries");
 }
 
 #[test]

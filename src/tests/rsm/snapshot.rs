@@ -109,7 +109,7 @@ fn restore_from(rsm: &mut ReplicatedState, origin: &ReplicatedState) -> Vec<Sess
 }
 
 fn total(rsm: &ReplicatedState) -> Value {
-    rsm.query(b"0").expect("it is JSON").decode().value
+    rsm.machine.query(b"0", rsm.applied_entry()).unwrap().expect("it is JSON").decode().value
 }
 
 /// Returns a node that applied this log.
@@ -179,7 +179,7 @@ fn own_requests_are_answered_from_a_snapshot() {
     let expected = [opened(1), dropped, six, seven].concat();
     let mut fresh = with_hash_machine(instance(1), &limits);
     assert_eq!(restore(&mut fresh, &bytes), expected);
-    assert_eq!(fresh.own_session_age(), Some(1));
+    assert_eq!(fresh.summary().session_age, Some(1));
     let mut behind = with_hash_machine(instance(1), &limits);
     step(&mut behind, 2, &open(1));
     assert_eq!(restore(&mut behind, &bytes), expected, "known outcomes may be repeated");
@@ -207,7 +207,7 @@ fn an_own_session_that_is_not_in_the_snapshot_has_expired() {
     let mut second = with_hash_machine(instance(1), &limits);
     step(&mut second, 1, &open(1));
     assert_eq!(restore(&mut second, &snapshot(&origin)), ended);
-    assert_eq!(second.own_session_age(), None);
+    assert_eq!(second.summary().session_age, None);
     assert_eq!(
         step(&mut second, 1, &with_floor(1, 0, 0)),
         ended,
@@ -216,7 +216,7 @@ fn an_own_session_that_is_not_in_the_snapshot_has_expired() {
 
     step(&mut origin, 1, &open(1));
     assert_eq!(restore(&mut behind, &snapshot(&origin)), [ended, opened(6)].concat());
-    assert_eq!(behind.own_session_age(), Some(0));
+    assert_eq!(behind.summary().session_age, Some(0));
 }
 
 /// A snapshot in which the session is live hides none of its commands.
@@ -245,7 +245,7 @@ fn a_state_machine_with_newer_state_is_not_restored() {
         let (mut rsm, restored) = with_persistent_machine(applied_index);
         assert_eq!(restore(&mut rsm, &bytes).len(), 2);
         assert_eq!(
-            (rsm.machine_applied_index(), restored.load(Ordering::Relaxed)),
+            (rsm.machine.contains().0, restored.load(Ordering::Relaxed)),
             (applied_index, is_restored)
         );
         let expected = if is_restored == 1 { total(&origin) } else { json!(5) };
@@ -442,7 +442,7 @@ proptest! {
         }
         prop_assert_eq!(follower.digest(), origin.digest());
         prop_assert_eq!(empty.digest(), origin.digest());
-        prop_assert_eq!(follower.own_session_age(), origin.own_session_age());
+        prop_assert_eq!(follower.summary().session_age, origin.summary().session_age);
     }
 
     /// The state and its encoding do not depend on how entries are batched, or on how often a

@@ -3,6 +3,7 @@
 use crate::rsm::ReplyLimits;
 use crate::types::encoding::reader::put_varint;
 use crate::types::ids::{Index, NodeId, Term};
+use crate::types::internal_entry::InternalEntry;
 use crate::types::operation::{self, DigestReport};
 
 use super::snapshot::{refusal, snapshot, with_hash_machine};
@@ -182,9 +183,8 @@ fn the_encoding_matches_the_documented_format() {
     for entry in &in_term_2 {
         match entry {
             TestEntry::Internal => {
-                rsm.skip(Index(3), Term(2));
+                rsm.apply_internal(Index(3), Term(2), &InternalEntry::Tick(300));
                 rsm.set_program_version(5);
-                rsm.tick(300);
             }
             entry => drop(step(&mut rsm, 2, entry)),
         }
@@ -268,7 +268,10 @@ fn the_faults_of_a_state_are_restored_and_saved_again() {
     let bytes = SnapshotFields { version: 8, skipped_until: 7, diverged_at: 5, ..fields() }.bytes();
     let mut rsm = with_hash_machine(instance(1), &limits());
     rsm.restore_bytes(&bytes, &mut Vec::new()).expect("a valid snapshot");
-    assert_eq!((rsm.faults().skipped_until, rsm.faults().diverged_at), (7, Some(Index(5))));
+    assert_eq!(
+        (rsm.summary().faults.skipped_until, rsm.summary().faults.diverged_at),
+        (7, Some(Index(5)))
+    );
     assert_eq!(snapshot(&rsm), bytes);
 }
 
@@ -294,10 +297,10 @@ fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
             };
             rsm.apply(Index(index), Term(1), &operation::digest(&report), &mut Vec::new());
         }
-        assert_eq!(rsm.faults().diverged_at, Some(Index(1)));
-        assert_eq!(rsm.needs_snapshot(), has_snapshot);
+        assert_eq!(rsm.summary().faults.diverged_at, Some(Index(1)));
+        assert_eq!(rsm.summary().needs_snapshot, has_snapshot);
         rsm.on_snapshot();
-        assert!(!rsm.needs_snapshot());
+        assert!(!rsm.summary().needs_snapshot);
     }
 }
 

@@ -1,0 +1,460 @@
+//! Hosts the code of the user: the state machine and the commit hooks. No other module calls them
+//! while a node runs.
+//!
+//! A state machine with its own storage may contain entries that this node has not applied yet
+//! (`StateMachine::applied`). It is *ahead* then: it does not receive these entries again, and can
+//! neither be saved nor compared.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use log::Level;
+use serde_json::Value;
+
+use crate::api::client::{RawReply, RequestResult, StateReader};
+use crate::api::config::CommitHook;
+use crate::api::entry::Entry;
+use crate::api::error::{BoxError, RequestError};
+use crate::api::state_machine::sealed::Internal;
+use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
+use crate::api::status::Liveness;
+use crate::threads::callback_guard::{Callback, CallbackMonitor};
+use crate::threads::program_log::{self, Fields};
+use crate::types::encoding::output::Output;
+use crate::types::ids::{Index, Term};
+use crate::types::liveness::LivenessChange;
+
+use super::machine_digest::MachineDigest;
+use super::tick_requests::TickRequests;
+use super::watches::Watches;
+
+const SNAPSHOT_WITHOUT_MACHINE: &str = "the snapshot comes from a node without a state \
+     machine, but this node has one: all nodes must use the same state machine";
+const NODE_WITHOUT_MACHINE: &str = "the snapshot comes from a node with a state machine, \
+     but this node has none: all nodes must use the same state machine";
+
+/// Why the state machine has not applied a command.
+pub(super) enum NotApplied {
+    /// It cannot decode the command, which may be garbage for all nodes. This is the reply.
+    Skipped(Output),
+    /// The node must stop (`MachineHost::failure`).
+    Failed,
+}
+
+pub(crate) struct MachineHost {
+    node_name: String,
+    machine: Option<Box<dyn StateMachine>>,
+    /// The last entry that the state machine contained when it was created or restored.
+    contains: Index,
+    /// Whether this index may belong to another log.
+    is_foreign: bool,
+    /// Why the state machine cannot apply further entries.
+    failure: Option<String>,
+    commit_hooks: Vec<CommitHook>,
+    /// The callback that is currently running, if any.
+    monitor: Arc<CallbackMonitor>,
+    /// Number of commands with an `Output::Error` since the last call of `take_codec_failures`.
+    codec_failures: u64,
+    /// Whether this node has warned that `persist` does not store its index.
+    has_warned_of_persist: bool,
+    tick_requests: TickRequests,
+    watches: Watches,
+    /// Whether a snapshot was restored since the watches were last checked.
+    is_restored: bool,
+}
+
+impl MachineHost {
+    /// `node_name` is passed to the commit hooks.
+    pub(super) fn new(
+        node_name: &str,
+        machine: Option<Box<dyn StateMachine>>,
+        commit_hooks: Vec<CommitHook>,
+    ) -> MachineHost {
+        MachineHost {
+            node_name: node_name.to_string(),
+            contains: Index(machine.as_ref().map_or(0, |machine| machine.applied())),
+            is_foreign: false,
+            machine,
+            failure: None,
+            commit_hooks,
+            monitor: Arc::default(),
+            codec_failures: 0,
+            has_warned_of_persist: false,
+            tick_requests: TickRequests::default(),
+            watches: Watches::default(),
+            is_restored: false,
+        }
+    }
+
+    /// Returns the last entry that the state machine contained when it was created or restored. It
+    /// does not receive entries up to this index. Returns 0 without a state machine.
+    pub(crate) fn contains(&self) -> Index {
+        self.contains
+    }
+
+    /// Records that the stored state may belong to another log. The next complete snapshot then
+    /// replaces it, whatever its index is.
+    pub(crate) fn mark_foreign(&mut self) {
+        self.is_foreign = true;
+    }
+
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.is_foreign
+    }
+
+    /// Returns why the state machine could not apply the last entry, if it returned an error. No
+    /// further entries may be applied in this case.
+    pub(crate) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Returns the monitor of the callback that is currently running.
+    pub(crate) fn monitor(&self) -> &Arc<CallbackMonitor> {
+        &self.monitor
+    }
+
+    /// Returns the number of codec failures since the last call. These are commands that a typed
+    /// state machine could not decode, and replies that it could not encode.
+    pub(crate) fn take_codec_failures(&mut self) -> u64 {
+        std::mem::take(&mut self.codec_failures)
+    }
+
+    pub(super) fn has_machine(&self) -> bool {
+        self.machine.is_some()
+    }
+
+    /// Returns the last entry in the own storage of the state machine, or 0.
+    pub(crate) fn stored(&self) -> Index {
+        Index(self.machine.as_ref().map_or(0, |machine| machine.applied()))
+    }
+
+    fn log(&self, level: Level, text: std::fmt::Arguments<'_>, index: Option<u64>) {
+        program_log::write(level, &self.node_name, text, Fields { index, ..Fields::default() });
+    }
+}
+
+/// Entries.
+impl MachineHost {
+    /// Passes a command to the state machine. Returns `None` if it contains the command already.
+    #[inline(always)]
+    pub(super) fn apply(
+        &mut self,
+        entry: &Entry,
+        is_checked: bool,
+    ) -> Result<Option<Output>, NotApplied> {
+        let Some(machine) = &mut self.machine else { return Ok(Some(Output::Json(Value::Null))) };
+        let call = self.monitor.enter(Callback::Apply, entry.index);
+        let error = if entry.index > self.contains.0 {
+            match machine.apply_entry(entry, Internal(())) {
+                Ok(output) => {
+                    self.codec_failures += u64::from(matches!(output, Output::Error(_)));
+                    return Ok(Some(output));
+                }
+                Err(error) => error,
+            }
+        } else {
+            // The state machine may have skipped the command before this start.
+            let check = machine.command_check(Internal(())).filter(|_| !is_checked);
+            match check.map(|check| check(entry.bytes(), entry.is_exact())) {
+                Some(Err(error)) => error,
+                _ => return Ok(None),
+            }
+        };
+        drop(call);
+        Err(self.on_apply_error(&error, entry.index, is_checked))
+    }
+
+    /// Skips a command if it cannot be decoded and no node has checked it. Any other error stops this
+    /// node. No message quotes the command, which may contain a password.
+    #[cold]
+    fn on_apply_error(&mut self, error: &BoxError, index: u64, is_checked: bool) -> NotApplied {
+        let Some(Undecodable(reason)) = error.downcast_ref() else {
+            let callback = Callback::Apply;
+            self.failure = Some(format!("{callback} failed at entry {index}: {error:#}"));
+            return NotApplied::Failed;
+        };
+        self.codec_failures += 1;
+        if is_checked {
+            let kind = self.machine.as_deref().map(kind_of).unwrap_or_default();
+            self.failure = Some(format!(
+                "this version of the program cannot decode the command at entry {index}: \
+                 {reason}. Its state machine ({kind}) is of another kind or version \
+                 than that of the node that accepted the command. The log is kept. Start the node \
+                 with a version that can decode this command"
+            ));
+            return NotApplied::Failed;
+        }
+        let text = format_args!(
+            "skipped entry {index}, because this version of the program cannot decode its \
+             command: {reason}"
+        );
+        self.log(Level::Warn, text, Some(index));
+        NotApplied::Skipped(Output::Error(error.to_string()))
+    }
+
+    #[inline]
+    pub(super) fn call_commit_hooks(&self, entry: &Entry) {
+        if !self.commit_hooks.is_empty() {
+            let _call = self.monitor.enter(Callback::OnCommit, entry.index);
+            self.commit_hooks.iter().for_each(|hook| hook(&self.node_name, entry));
+        }
+    }
+
+    /// Passes the effect of an internal entry to the state machine, unless it contains this entry.
+    fn notify(
+        &mut self,
+        callback: Callback,
+        index: Index,
+        call: impl FnOnce(&mut dyn StateMachine),
+    ) {
+        if let Some(machine) = self.machine.as_mut().filter(|_| index > self.contains) {
+            let _call = self.monitor.enter(callback, index.0);
+            call(&mut **machine);
+        }
+    }
+
+    /// Notifies the state machine that a member went up or down.
+    pub(crate) fn on_liveness_change(&mut self, change: &LivenessChange) {
+        self.notify(Callback::LivenessChange, change.index, |machine| {
+            if !change.tags.is_empty() {
+                machine.on_member_tags(&change.name, &change.tags);
+            }
+            if !change.is_only_tags {
+                let liveness = Liveness::new(change.up, change.index.0);
+                machine.on_liveness_change(&change.name, liveness.after_stop(change.follows_stop));
+            }
+        });
+    }
+
+    pub(super) fn on_cluster_restore(&mut self, unix_time_us: u64, index: Index) {
+        let unix_time = Duration::from_micros(unix_time_us);
+        self.notify(Callback::ClusterRestore, index, |it| it.on_cluster_restore(unix_time));
+    }
+
+    pub(super) fn on_tick(&mut self, time_us: u64, index: Index) {
+        if index <= self.contains {
+            return;
+        }
+        self.tick_requests.on_tick();
+        self.notify(Callback::Tick, index, |it| {
+            it.on_tick(Duration::from_micros(time_us), index.0)
+        });
+        if self.tick_requests.has_missed_inner_machine() {
+            let text = format_args!(
+                "the state machine does not forward `on_tick` to `Shared`, so no key, lease or \
+                 delay ends. Forward it, or use `Shared::with`"
+            );
+            self.log(Level::Error, text, None);
+        }
+    }
+
+    /// Keeps the requests for ticks that a later `read_next_tick` would miss. Follows each entry.
+    pub(crate) fn follow_next_tick(&mut self, applied: Index) {
+        self.tick_requests.read_inner();
+        if self.tick_requests.is_undecided() {
+            self.read_next_tick(applied);
+        }
+    }
+
+    /// Asks the state machine when it needs its next tick.
+    pub(crate) fn read_next_tick(&mut self, applied: Index) {
+        if let Some(machine) = &self.machine {
+            let _call = self.monitor.enter(Callback::NextTick, applied.0);
+            self.tick_requests.set(machine.next_tick());
+        }
+    }
+
+    pub(super) fn tick_requests(&self) -> &TickRequests {
+        &self.tick_requests
+    }
+}
+
+/// Queries. `at` is the last applied entry.
+impl MachineHost {
+    /// Answers a query, given as JSON. Returns `None` without a state machine.
+    pub(crate) fn query(&self, query: &[u8], at: (Index, Term)) -> Option<RequestResult> {
+        let machine = self.machine.as_ref()?;
+        let read = || {
+            let query = serde_json::from_slice(query)
+                .map_err(|error| format!("the query is not valid JSON: {error}"))?;
+            let _call = self.monitor.enter(Callback::Query, at.0.0);
+            machine.read(&query, false, Internal(()))
+        };
+        Some(read().map(|it| reply(at, it.unwrap_or(Output::Json(Value::Null)))).map_err(invalid))
+    }
+
+    /// Answers the watch with this number, or keeps it for `wake_watches` as long as the caller
+    /// keeps `query`.
+    pub(super) fn watch(
+        &mut self,
+        number: u64,
+        query: &Arc<[u8]>,
+        at: (Index, Term),
+    ) -> Option<RequestResult> {
+        let machine = self.machine.as_ref()?;
+        let _call = self.monitor.enter(Callback::Query, at.0.0);
+        let parsed = serde_json::from_slice(query).map_err(BoxError::from);
+        match parsed.and_then(|query| machine.read(&query, true, Internal(()))) {
+            Ok(Ok(answer)) => Some(Ok(reply(at, answer))),
+            Ok(Err(topic)) => {
+                self.watches.add(topic, number, query);
+                None
+            }
+            Err(error) => Some(Err(invalid(error))),
+        }
+    }
+
+    /// Checks the watches whose topics have changed, and adds their answers to `results`.
+    pub(crate) fn wake_watches(
+        &mut self,
+        at: (Index, Term),
+        results: &mut Vec<(u64, RequestResult)>,
+    ) {
+        let Some(machine) = &mut self.machine else { return };
+        let call = self.monitor.enter(Callback::Query, at.0.0);
+        let mut topics = machine.take_changes();
+        drop(call);
+        if std::mem::take(&mut self.is_restored) {
+            topics = self.watches.topics();
+        }
+        for (number, query) in self.watches.take(topics) {
+            results.extend(self.watch(number, &query, at).map(|result| (number, result)));
+        }
+    }
+
+    /// Lets a function read the state machine. Returns `None` if the function has no answer yet. The
+    /// function stores its answer itself.
+    pub(crate) fn read(&self, reader: &dyn StateReader, at: (Index, Term)) -> Option<RawReply> {
+        let has_answer = self.machine.as_ref().is_none_or(|machine| {
+            let _call = self.monitor.enter(Callback::Query, at.0.0);
+            reader.read(&**machine)
+        });
+        has_answer.then(|| reply(at, Output::Json(Value::Null)))
+    }
+}
+
+/// The whole state. `applied` is the last applied entry.
+impl MachineHost {
+    /// Returns a view of the current state of the state machine, if there is one. It can be written
+    /// while further entries are applied.
+    ///
+    /// Fails if the state machine returns an error, or if it is ahead. A node that restored such a
+    /// snapshot would apply the additional entries twice.
+    pub(crate) fn state_view(&self, applied: Index) -> Result<Option<StateView>, BoxError> {
+        let Some(machine) = &self.machine else { return Ok(None) };
+        self.check_not_ahead(applied)?;
+        let _call = self.monitor.enter(Callback::Snapshot, applied.0);
+        machine.state_view().map(Some)
+    }
+
+    /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
+    /// state machine, or if it is ahead.
+    pub(super) fn digest(&mut self, applied: Index) -> Result<Option<MachineDigest>, BoxError> {
+        let Some(machine) = self.machine.as_ref().filter(|_| self.contains <= applied) else {
+            return Ok(None);
+        };
+        let call = self.monitor.enter(Callback::Digest, applied.0);
+        if let Some(digest) = machine.digest() {
+            return Ok(Some(MachineDigest::Ready(digest)));
+        }
+        drop(call);
+        // The view may be a read transaction that sees only the stored state.
+        self.persist(applied)?;
+        Ok(self.state_view(applied)?.map(MachineDigest::OfView))
+    }
+
+    /// Lets the state machine store its state itself. Returns whether it did. Fails for the same
+    /// reasons as `state_view`.
+    pub(crate) fn persist(&mut self, applied: Index) -> Result<bool, BoxError> {
+        self.check_not_ahead(applied)?;
+        let Some(machine) = &mut self.machine else { return Ok(false) };
+        let call = self.monitor.enter(Callback::Persist, applied.0);
+        if !machine.persist(applied.0)? {
+            return Ok(false);
+        }
+        // Without this index, the stored state cannot replace the log.
+        let stored = machine.applied();
+        drop(call);
+        if stored != applied.0 && !std::mem::replace(&mut self.has_warned_of_persist, true) {
+            let text = format_args!(
+                "`persist({applied})` has succeeded, but `applied` returns {stored}; store the \
+                 index with the state. Until then, the log is only replaced by snapshots of \
+                 the whole state"
+            );
+            self.log(Level::Warn, text, None);
+        }
+        Ok(stored == applied.0)
+    }
+
+    fn check_not_ahead(&self, applied: Index) -> Result<(), BoxError> {
+        if self.contains <= applied {
+            return Ok(());
+        }
+        let reason = format!(
+            "the state machine has applied entry {}, but this node only entry {applied}",
+            self.contains
+        );
+        Err(reason.into())
+    }
+
+    /// Restores the snapshot at `index`, unless the state machine contains all its entries.
+    /// `has_machine` describes the node that has saved it. `snapshot` is `None` if the state machine
+    /// has stored its state itself.
+    pub(super) fn restore(
+        &mut self,
+        index: Index,
+        has_machine: bool,
+        snapshot: Option<&mut dyn io::Read>,
+    ) -> Result<(), BoxError> {
+        match (&mut self.machine, has_machine, snapshot) {
+            (None, false, _) => {}
+            (Some(_), false, _) => return Err(SNAPSHOT_WITHOUT_MACHINE.into()),
+            (None, true, _) => return Err(NODE_WITHOUT_MACHINE.into()),
+            (Some(machine), true, Some(snapshot)) if self.is_foreign || self.contains < index => {
+                let _call = self.monitor.enter(Callback::Restore, index.0);
+                let before = machine.applied();
+                let result = machine.restore_from(snapshot);
+                result.map_err(|error| explain_restore_error(&**machine, error))?;
+                // A copy of a database can contain later entries, and then brings its own index.
+                // An index that the restore has not changed describes the replaced state.
+                self.contains =
+                    Index(Some(machine.applied()).filter(|it| *it != before).unwrap_or(0));
+            }
+            _ if self.contains < index => return Err(lost_machine_state(self.contains).into()),
+            _ => {}
+        }
+        (self.is_foreign, self.is_restored) = (false, true);
+        self.tick_requests = TickRequests::default();
+        Ok(())
+    }
+}
+
+pub(super) fn reply((index, term): (Index, Term), output: Output) -> RawReply {
+    RawReply::new(index.0, term.0, Some(output))
+}
+
+fn invalid(error: BoxError) -> RequestError {
+    RequestError::Invalid { reason: error.to_string() }
+}
+
+/// Adds the likely cause to the error of a state machine, unless it is an error of the disk.
+fn explain_restore_error(machine: &dyn StateMachine, error: BoxError) -> BoxError {
+    if error.is::<io::Error>() {
+        return error;
+    }
+    let kind = kind_of(machine);
+    format!(
+        "{error}. This node's state machine ({kind}) may be of another kind or version than the \
+         one that saved the snapshot"
+    )
+    .into()
+}
+
+fn lost_machine_state(applied: Index) -> String {
+    format!(
+        "the state machine has stored its state itself, but now has only the entries up to \
+         {applied}. Restore its storage. If other members have the whole state, you can instead \
+         move the directory of this node away: it then returns as a new member"
+    )
+}
