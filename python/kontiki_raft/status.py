@@ -1,7 +1,7 @@
 """What a node knows about itself and its cluster."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 
@@ -33,7 +33,7 @@ class Status:
     role: str
     term: int
     leader: str | None
-    entry: Entry | None
+    entry: Entry | None = field(repr=False)  # a command may contain a password
     members: list[Member]
     health: str
     fencing_token: int | None

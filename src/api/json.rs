@@ -5,6 +5,7 @@
 //! cannot add. So the derives are on copies of the definitions, which the compiler compares with the
 //! originals (`#[serde(remote)]`).
 
+use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer, ser};
@@ -100,6 +101,13 @@ impl Serialize for Status {
         json["shared_bytes"] = json!(self.shared_bytes());
         json["version_blockers"] = json!(self.version_blockers());
         json.serialize(serializer)
+    }
+}
+
+/// Writes the JSON of the status. It omits `entry`, which may contain a password.
+impl fmt::Debug for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&json!(self), f)
     }
 }
 

@@ -39,7 +39,7 @@ pub use crate::types::role::Role;
 /// assert_eq!(known.fencing_token, Some(token));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct Status {
     /// Name of the node.
@@ -223,8 +223,8 @@ impl Status {
     }
 }
 
-/// Writes one line with the name, role, term, leader and newest entry, and the nodes that this node
-/// waits for.
+/// Writes one line with the name, role, term, leader and the index of the newest entry, and the nodes
+/// that this node waits for. Omits the value of the entry, which may contain a password.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} in term {}", self.node, self.role, self.term)?;
@@ -233,7 +233,7 @@ impl fmt::Display for Status {
             None => f.write_str(", leader unknown")?,
         }
         match &self.entry {
-            Some(entry) => write!(f, ", entry {}: {}", entry.index, entry.content())?,
+            Some(entry) => write!(f, ", entry {}", entry.index)?,
             None => f.write_str(", no entries")?,
         }
         if self.details.needs_operator {
@@ -383,11 +383,10 @@ mod tests {
         status.role = Role::Follower;
         status.term = 4;
         status.leader = Some("node0".into());
-        status.entry = Some(Entry::new(9, 4, &json!({"val": 1})).unwrap());
+        status.entry = Some(Entry::new(9, 4, &json!({"password": "hunter2"})).unwrap());
         status.waiting_for.clear();
-        assert_eq!(
-            status.to_string(),
-            "node1: follower in term 4, leader node0, entry 9: {\"val\":1}"
-        );
+        assert_eq!(status.to_string(), "node1: follower in term 4, leader node0, entry 9");
+        let debug = format!("{status:?} {status:#?}");
+        assert!(debug.contains("node0") && !debug.contains("hunter2"), "{debug}");
     }
 }
