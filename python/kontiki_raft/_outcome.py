@@ -13,7 +13,7 @@ from typing import Any
 from ._native import encode
 from .errors import CommandError
 
-# The attribute with the text of an exception.
+# The attribute with the text of an exception. The program `kontiki` recognizes an exception by it.
 _TEXT = "__kontiki_text__"
 
 # The parser inside `json.loads`, which takes a third of its time for a short text. It reads a text
@@ -30,7 +30,7 @@ def of_exception(error: BaseException) -> str:
         attributes = {_text(key): _plain(it) for key, it in found.items()}
         arguments = [_plain(it) for it in error.args]
         return encode([*name, arguments, attributes | {_TEXT: _text(error)}], "exception")
-    return encode([*name, [_text(error)], {}], "exception")
+    return encode([*name, [_text(error)], {_TEXT: _text(error)}], "exception")
 
 
 def _fields_of(cls: type) -> dict[str, MemberDescriptorType]:

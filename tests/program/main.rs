@@ -9,6 +9,7 @@ mod addresses;
 #[path = "../released/0.1.1/commands.rs"]
 mod commands_c8accdd7;
 mod exact_json;
+mod failures;
 mod files;
 mod linearizability;
 mod logs_in_memory;

@@ -108,7 +108,7 @@ enum Command {
     Wait { condition: Condition, name: Option<String> },
     /// Print the metrics of one node or of all nodes, for Prometheus
     Metrics { name: Option<String> },
-    /// Commit a command, and print the reply
+    /// Commit a command, and print the reply. Exits with 4 if the reply is an error
     #[command(name = "command")]
     Commit {
         /// The command as JSON, or - to read it from standard input
@@ -128,7 +128,7 @@ enum Command {
         #[arg(long)]
         local: bool,
     },
-    /// Print the reply to an earlier command with this id
+    /// Print the reply to an earlier command with this id. Exits with 4 if it is an error
     Lookup { id: String },
     /// Run a command while holding a lock, and end it if the lock is lost
     #[command(after_help = lock::HELP)]
@@ -304,7 +304,7 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Metrics { name } => status::metrics(&session()?.remote, name.as_deref()),
         Command::Commit { json, id } => session()?.commit(&json, id),
         Command::Query { json, local } => session()?.query(&json, local),
-        Command::Lookup { id } => session()?.print_reply(Request::lookup(id)),
+        Command::Lookup { id } => session()?.print_outcome(Request::lookup(id)),
         Command::Lock(options) => lock::run(&flags.target(matches)?, &options, timeout),
         Command::Owner { lock, format } => owners::show(&session()?, &lock, format),
         Command::Break(options) => owners::break_lock(&session()?, &options),

@@ -54,26 +54,24 @@ impl Session {
 
     pub fn commit(&self, json: &str, id: Option<String>) -> Outcome {
         let request = Request::command(&parse_request(json)?);
-        self.print_reply(id.into_iter().fold(request, Request::id))
+        self.print_outcome(id.into_iter().fold(request, Request::id))
+    }
+
+    /// Prints the reply to a command, and fails if it is an error.
+    pub fn print_outcome(&self, request: Request) -> Outcome {
+        let reply = self.send(request)?;
+        print_reply(&reply)?;
+        if reply.parse().is_ok_and(|reply| is_error(&reply)) {
+            let text = format!("entry {} is committed, and its reply is an error", reply.index);
+            return Err(Failure::ProblemFound(text));
+        }
+        Ok(())
     }
 
     pub fn query(&self, json: &str, is_local: bool) -> Outcome {
         let query = parse_request(json)?;
-        self.print_reply(if is_local { Request::local(&query) } else { Request::query(&query) })
-    }
-
-    /// Prints the value of the reply as JSON. A reply with an integer of more than 64 bits arrives
-    /// as the bytes of its JSON. All other bytes are printed as a text in base64.
-    pub fn print_reply(&self, request: Request) -> Outcome {
-        let reply = self.send(request)?;
-        if !reply.value_kept {
-            output::warn(format!("entry {} is committed, but its reply is gone", reply.index));
-        }
-        match (reply.bytes(), serde_json::from_slice(reply.bytes())) {
-            ([], _) => print(&reply.value),
-            (_, Ok(json)) if has_wide_integer(json) => print(compact(json)),
-            (bytes, _) => print(Value::from(data_encoding::BASE64.encode(bytes))),
-        }
+        let request = if is_local { Request::local(&query) } else { Request::query(&query) };
+        print_reply(&self.send(request)?)
     }
 
     pub fn compare(&self) -> Outcome {
@@ -106,6 +104,27 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Prints the value of the reply as JSON. A reply with an integer of more than 64 bits arrives
+/// as the bytes of its JSON. All other bytes are printed as a text in base64.
+fn print_reply(reply: &Reply) -> Outcome {
+    if !reply.value_kept {
+        output::warn(format!("entry {} is committed, but its reply is gone", reply.index));
+    }
+    match (reply.bytes(), serde_json::from_slice(reply.bytes())) {
+        ([], _) => print(&reply.value),
+        (_, Ok(json)) if has_wide_integer(json) => print(compact(json)),
+        (bytes, _) => print(Value::from(data_encoding::BASE64.encode(bytes))),
+    }
+}
+
+/// Returns whether a reply is the `Err` of a `Result`, the error that a node stores instead of a
+/// reply, or the exception of a Python class.
+fn is_error(reply: &Value) -> bool {
+    let has_one_key = reply.as_object().is_some_and(|object| object.len() == 1);
+    has_one_key && (reply.get("Err").is_some() || reply["error"].is_string())
+        || reply[3]["__kontiki_text__"].is_string()
 }
 
 /// Each command of the program waits for its requests, and reports their failure. Otherwise the client
