@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::types::encoding::content::{self, Content};
-use crate::types::encoding::json::check_json;
+use crate::types::encoding::json::{check_json, has_wide_integer};
 use crate::types::encoding::output::Output;
 
 /// A committed log entry with a value that a client sent.
@@ -174,8 +174,8 @@ impl Entry {
     /// Returns the value as the result of a query.
     pub(crate) fn to_output(&self) -> Output {
         match self.content() {
-            Content::Json(_) => Output::Json(self.value()),
-            Content::Bytes(bytes) => Output::Bytes(self.payload.slice_ref(bytes)),
+            Content::Json(json) if !has_wide_integer(json.as_bytes()) => Output::Json(self.value()),
+            _ => Output::Bytes(self.payload.slice_ref(self.bytes())),
         }
     }
 

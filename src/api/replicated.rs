@@ -26,7 +26,7 @@ use crate::api::watch::{Topic, Watch};
 use crate::threads::program_log::{self, Fields};
 use crate::types::encoding::content::without_values;
 use crate::types::encoding::fields::decode_all;
-use crate::types::encoding::json::{check_variants, encode_exactly};
+use crate::types::encoding::json::{check_variants, encode_exactly, has_wide_integer};
 use crate::types::encoding::output::Output;
 use crate::types::encoding::state;
 
@@ -126,12 +126,23 @@ pub trait Replicated: Restorable + Send + 'static {
     }
 
     /// Answers a query that arrives as JSON: from [`Client::ask`](crate::Client::ask), from
-    /// [`Request::query`], or from the program `kontiki`. By default, the answer is the whole state.
-    /// An error ends the request with [`RequestError::Invalid`](crate::RequestError::Invalid).
+    /// [`Request::query`], or from the program `kontiki`. An error ends the request with
+    /// [`RequestError::Invalid`](crate::RequestError::Invalid).
+    ///
+    /// By default, the answer is the whole state, also with integers of more than 64 bits. If your own
+    /// [`save_snapshot`](Restorable::save_snapshot) does not return JSON, the default is an error. Each
+    /// query then saves the state in vain, so implement this function for a large state.
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
         let _ = query;
-        let state = self.saved_json(Internal(()));
-        Ok(state.map_err(|error| format!("the state cannot be returned as JSON: {error:#}"))?)
+        let explain = |error: BoxError| {
+            format!("the state cannot be returned as JSON: {error:#}; implement `on_query`")
+        };
+        let json = self.saved_json(Internal(())).map_err(explain)?;
+        let value = serde_json::from_slice(&json).map_err(|error| explain(error.into()))?;
+        match has_wide_integer(&json) {
+            true => Err(WideState { json, rounded: value }.into()),
+            false => Ok(value),
+        }
     }
 
     /// Answers a query of [`Client::watch`](crate::Client::watch), or lets it wait. See [`Watch`].
@@ -143,11 +154,14 @@ pub trait Replicated: Restorable + Send + 'static {
     /// Calls `on_watch` if the request `may_wait`, and otherwise `on_query`.
     #[doc(hidden)]
     fn on_read(&self, query: &Value, may_wait: bool, _: Internal) -> ReadResult {
-        Ok(if may_wait {
-            self.on_watch(query)?.into_output()
-        } else {
-            Ok(Output::Json(self.on_query(query)?))
-        })
+        let answer = match may_wait {
+            true => self.on_watch(query),
+            false => self.on_query(query).map(Watch::Answer),
+        };
+        match answer {
+            Ok(answer) => Ok(answer.into_output()),
+            Err(error) => Ok(Ok(Output::Bytes(error.downcast::<WideState>()?.json.into()))),
+        }
     }
 
     /// Returns the topics that have changed since the last call. See [`Watch`].
@@ -210,6 +224,22 @@ pub trait Replicated: Restorable + Send + 'static {
         None
     }
 }
+
+/// The error of the default `on_query` for a state that a `Value` cannot represent. `on_read` answers
+/// with its text instead.
+#[derive(Debug)]
+struct WideState {
+    json: Vec<u8>,
+    rounded: Value,
+}
+
+impl fmt::Display for WideState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the state has an integer of more than 64 bits, which a `Value` would round")
+    }
+}
+
+impl std::error::Error for WideState {}
 
 /// Returns an error for a command that the program does not know. See
 /// [`Replicated::command_validator`].
@@ -444,10 +474,10 @@ pub trait Restorable {
         self.load_snapshot(&bytes)
     }
 
-    /// Returns `Null` for a snapshot that is not JSON.
+    /// Returns the state as JSON, or in the format of the program if it has its own.
     #[doc(hidden)]
-    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
-        Ok(serde_json::from_slice(&self.save_snapshot()?).unwrap_or_default())
+    fn saved_json(&self, _: Internal) -> Result<Vec<u8>, BoxError> {
+        self.save_snapshot()
     }
 
     #[doc(hidden)]
@@ -473,8 +503,8 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
         Ok(())
     }
 
-    fn saved_json(&self, _: Internal) -> Result<Value, BoxError> {
-        state::to_value(self)
+    fn saved_json(&self, _: Internal) -> Result<Vec<u8>, BoxError> {
+        state::to_json(self)
     }
 
     fn saved_digest(&self, _: Internal) -> Option<u64> {
@@ -553,8 +583,11 @@ impl<M: Replicated> StateMachine for M {
     }
 
     fn query(&self, query: &Value) -> Value {
-        let state = self.on_query(query);
-        state.unwrap_or_else(|error| json!({ "error": error.to_string() }))
+        self.on_query(query).unwrap_or_else(|error| match error.downcast_ref::<WideState>() {
+            // The simulator compares states by this answer.
+            Some(state) => json!({ "error": state.to_string(), "rounded": state.rounded }),
+            None => json!({ "error": error.to_string() }),
+        })
     }
 
     fn read(&self, query: &Value, may_wait: bool, token: Internal) -> ReadResult {

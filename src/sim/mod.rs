@@ -89,7 +89,7 @@
 //!
 //! Commands and queries are compared as JSON. A `HashSet` is saved in random order, so use a
 //! `BTreeSet` in the state. If a typed state machine does not save its state as JSON, its queries
-//! return `null`.
+//! return an error.
 //!
 //! # Limitations
 //!

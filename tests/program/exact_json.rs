@@ -1,13 +1,13 @@
 //! The program passes JSON on as text, so numbers keep all their digits.
 
 use kontiki::shared::{Error, SharedClient};
-use kontiki::{Entry, Fatal, Replicated, Request};
+use kontiki::{BoxError, Client, Entry, Fatal, Replicated, Request, RequestError, Restorable};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::assert_contains;
-use crate::common::until_some;
+use crate::common::{ask, until_some};
 use crate::shared::Site;
 
 /// An `f64` rounds this number to 2.5e19.
@@ -98,6 +98,55 @@ fn replies_with_integers_of_128_bits_are_printed_as_json() {
     for arguments in ["command 1 --id first", "lookup first"] {
         assert_eq!(site.run(arguments, 0), format!("{WIDE}\n"), "{arguments}");
     }
+}
+
+#[test]
+fn a_query_returns_a_state_with_integers_of_128_bits() {
+    let site = Site::with(json!({}), |config| config.state_machine(|_| Balance(WIDE)));
+    assert_eq!(site.run("query", 0), format!("{WIDE}\n"));
+    assert_eq!(ask(&site.node, Request::query(&())).parse::<u128>().expect("a number"), WIDE);
+    assert_eq!(Client::<Balance>::new(&site.node).watch(&()).wait(), Ok(WIDE));
+}
+
+#[test]
+fn a_query_without_a_state_machine_returns_integers_of_128_bits() {
+    let site = Site::with(json!({}), |config| config);
+    ask(&site.node, Request::command(&[WIDE]));
+    assert_eq!(site.run("query", 0), format!("[{WIDE}]\n"));
+}
+
+/// A state that is its own snapshot.
+struct Saved(Vec<u8>);
+
+impl Replicated for Saved {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): (), _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
+}
+
+impl Restorable for Saved {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(self.0.clone())
+    }
+
+    fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.0 = snapshot.to_vec();
+        Ok(())
+    }
+}
+
+#[test]
+fn a_query_returns_a_snapshot_of_the_program_only_if_it_is_json() {
+    let site = Site::with(json!({}), |it| it.state_machine(|_| Saved(WIDE.to_string().into())));
+    assert_eq!(site.run("query", 0), format!("{WIDE}\n"));
+
+    let site = Site::with(json!({}), |it| it.state_machine(|_| Saved(b"\x89PNG".into())));
+    let answer = Client::<Saved>::new(&site.node).ask::<Option<u8>>(&()).wait();
+    let Err(RequestError::Invalid { reason, .. }) = answer else { panic!("{answer:?}") };
+    assert_contains(&reason, "implement `on_query`");
 }
 
 #[test]

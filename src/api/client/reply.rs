@@ -50,8 +50,7 @@ impl Reply {
     /// function returns an empty slice. The following results consist of bytes:
     ///
     /// - Replies with their own [`Codec`](crate::Codec).
-    /// - Replies of a [`Replicated`](crate::Replicated) type that contain an integer of more than
-    ///   64 bits. The bytes are JSON text.
+    /// - Replies and answers that contain an integer of more than 64 bits. The bytes are JSON text.
     /// - The result of a query without a state machine, if the newest command was created with
     ///   [`Request::bytes`](crate::Request::bytes).
     pub fn bytes(&self) -> &[u8] {

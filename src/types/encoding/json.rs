@@ -6,8 +6,8 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 use serde::de::{self, Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::Value;
 use serde_json::ser::{CompactFormatter, Formatter};
+use serde_json::{Number, Value};
 
 use super::content::without_values;
 use super::plain::is_plain;
@@ -123,6 +123,22 @@ pub(crate) fn parse_value<'a, T: Deserialize<'a>>(value: &'a Value) -> serde_jso
         let text = value.to_string();
         let mut parser = serde_json::Deserializer::from_reader(text.as_bytes());
         T::deserialize(&mut parser).map_err(|_| error)
+    })
+}
+
+/// Returns whether the JSON has an integer that a `Value` would round.
+pub(crate) fn has_wide_integer(json: &[u8]) -> bool {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut numbers = json.split(|&byte| {
+        is_in_string ^= byte == b'"' && !is_escaped;
+        is_escaped = byte == b'\\' && !is_escaped;
+        is_in_string || !matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E')
+    });
+    // `serde_json` decides, because its feature `arbitrary_precision` keeps all integers.
+    numbers.any(|text| {
+        text.len() > i64::MAX.ilog10() as usize
+            && text.iter().all(|byte| matches!(byte, b'0'..=b'9' | b'-'))
+            && serde_json::from_slice::<Number>(text).is_ok_and(|number| number.is_f64())
     })
 }
 
@@ -416,6 +432,23 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn only_integers_that_a_value_rounds_are_wide() {
+        let cases = [
+            ("18446744073709551616", true),
+            ("[1,-9223372036854775809]", true),
+            (r#"{"a\\":100000000000000000001}"#, true),
+            ("[18446744073709551615,-9223372036854775808,-0]", false),
+            ("[0.100000000000000000001,100000000000000000001e2]", false),
+            (r#"["\" 100000000000000000001"]"#, false),
+        ];
+        let has_arbitrary_precision = serde_json::from_str::<Value>("1e999").is_ok();
+        for (json, is_wide) in cases {
+            let expected = is_wide && !has_arbitrary_precision;
+            assert_eq!(has_wide_integer(json.as_bytes()), expected, "{json}");
+        }
+    }
 
     fn value() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![

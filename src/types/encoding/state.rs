@@ -116,11 +116,11 @@ pub(crate) fn digest<T: Serialize>(state: &T) -> Option<u64> {
 }
 
 /// Returns the state as JSON, for a client without types.
-pub(crate) fn to_value<T: Serialize>(state: &T) -> Result<Value, BoxError> {
+pub(crate) fn to_json<T: Serialize>(state: &T) -> Result<Vec<u8>, BoxError> {
     if inspect(state, Ordered::Tuples)?.has_non_finite {
         return Err(NON_FINITE.into());
     }
-    Ok(serde_json::from_slice(&serde_json::to_vec(state)?)?)
+    Ok(serde_json::to_vec(state)?)
 }
 
 fn to_message_pack<T: Serialize>(state: &T) -> Result<Vec<u8>, BoxError> {
