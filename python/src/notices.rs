@@ -61,12 +61,13 @@ impl log::Log for Logger {
     fn flush(&self) {}
 }
 
-/// Sets the lowest level of `logging` for which nodes write lines.
+/// Sets the lowest level of `logging` for which nodes write lines. `logging` filters errors itself,
+/// because the library would take the level `Off` for a program without a logger.
 #[pyfunction]
 pub fn set_log_level(lowest: i64) {
     let _ = log::set_logger(&Logger); // fails after the first call
     let level = LEVELS.iter().find(|(_, number)| i64::from(*number) >= lowest);
-    log::set_max_level(level.map_or(LevelFilter::Off, |(level, _)| level.to_level_filter()));
+    log::set_max_level(level.map_or(LevelFilter::Error, |(level, _)| level.to_level_filter()));
 }
 
 fn print(text: &dyn Display) {

@@ -1,6 +1,8 @@
 //! Notices that the program has never waited for a claim.
 
-use crate::threads::program_log;
+use log::Level;
+
+use crate::threads::program_log::{self, Fields};
 
 use super::error::Error;
 use super::format::Text;
@@ -22,7 +24,7 @@ impl Drop for Unpolled {
                 "nobody has waited for `{call}` of {name:?}, so the program has not received it; add \
                  `.wait()` or `.await`"
             );
-            program_log::write_loss("shared", text);
+            program_log::write(Level::Error, "shared", text, Fields::default());
         }
     }
 }

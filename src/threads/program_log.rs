@@ -5,14 +5,15 @@
 //! therefore logs through this module.
 //!
 //! With the feature `tracing`, messages go to the subscriber of the program if it has one, with
-//! structured fields. All other messages go to the `log` crate, as text.
+//! structured fields. All other messages go to the `log` crate, as text. If the program has no
+//! logger, errors go to standard error.
 
 use std::fmt;
 use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::Thread;
 
-use log::Level;
+use log::{Level, LevelFilter};
 
 /// The state of a node when it logs a message. Displayed as ` index=34 term=4 role=follower`,
 /// without unknown fields.
@@ -71,19 +72,20 @@ pub(crate) fn write(level: Level, node: &str, text: fmt::Arguments<'_>, fields: 
             }
             return;
         }
+        if level == Level::Error && !has_logger() {
+            let _ = io::stderr().write_all(format!("kontiki: {node}: {text}{fields}\n").as_bytes());
+        }
         log::log!(target: "kontiki", level, "{node}: {text}{fields}");
     };
     let _ = catch_unwind(AssertUnwindSafe(log));
 }
 
-/// Logs a call that has had no effect as an error. Without a logger, it goes to the standard error, because no
-/// call reports it.
-pub(crate) fn write_loss(node: &str, text: fmt::Arguments<'_>) {
-    if is_enabled(Level::Error) {
-        write(Level::Error, node, text, Fields::default());
-    } else {
-        let _ = io::stderr().write_all(format!("kontiki: {node}: {text}\n").as_bytes());
-    }
+/// Returns whether the program has a logger, even one that drops all messages of this library.
+///
+/// The crate `log` has no function for this. Until a logger is installed, the maximum level is `Off`,
+/// and the logger is a value without a size. A logger that a filter has turned off stores this filter.
+fn has_logger() -> bool {
+    log::max_level() != LevelFilter::Off || size_of_val(log::logger()) > 0
 }
 
 /// End of the names of threads in which a state machine runs. The name of the node is in front of it.

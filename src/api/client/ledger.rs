@@ -184,7 +184,12 @@ impl Ledger {
     pub(crate) fn log(&self, result: Result<(), CloseError>) {
         if let Err(error) = result {
             LOGGED_BY.store(std::process::id(), Ordering::SeqCst);
-            program_log::write_loss(&self.name, format_args!("{error}"));
+            program_log::write(
+                Level::Error,
+                &self.name,
+                format_args!("{error}"),
+                Fields::default(),
+            );
         }
     }
 
