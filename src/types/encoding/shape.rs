@@ -3,11 +3,15 @@
 //! JSON changes some values without an error: NaN and `Some(None)` both become `null`. A value
 //! survives a format if the copy that is read back has the same `Shape::digest`. The digest also
 //! compares the states of the nodes, so its algorithm is part of the feature level.
+//!
+//! During an upgrade, two versions of a type hold the same state. So the digest of `Ordered::Lists`
+//! ignores the order of fields, the width of integers, and each field that is *empty*: null, false,
+//! zero, an empty text or collection, or a struct or tuple of empty values. `Some` is never empty.
 
 use std::any::type_name;
 use std::mem::discriminant;
 
-use serde::ser::{self, Error as _, Serialize, Serializer};
+use serde::ser::{self, Error as _, Serialize, SerializeMap as _, Serializer};
 use serde_json::{Error, Result};
 use twox_hash::XxHash64;
 
@@ -20,7 +24,7 @@ pub(crate) const MAX_NESTING: usize = 512;
 pub(crate) enum Ordered {
     /// All sequences except hash sets, whose order differs between equal values, and those that serde
     /// has copied, for example from a variant of a flattened enum. A copy does not show whether it
-    /// was a hash set.
+    /// was a hash set. This mode compares the states of the nodes.
     Lists,
     /// Only tuples. A `Serialize` of the user may write a hash map as a list.
     Tuples,
@@ -103,12 +107,14 @@ struct Inspector {
     is_outline: bool,
     nesting: usize,
     last_tag: Option<Tag>,
+    /// Whether the last complete value was empty.
+    is_empty: bool,
 }
 
 impl Inspector {
     fn new(ordered: Ordered) -> Inspector {
         let shape = Shape::default();
-        Inspector { shape, ordered, is_outline: false, nesting: 0, last_tag: None }
+        Inspector { shape, ordered, is_outline: false, nesting: 0, last_tag: None, is_empty: false }
     }
 
     fn run<T: Serialize + ?Sized>(mut self, value: &T) -> Result<Shape> {
@@ -121,14 +127,18 @@ impl Inspector {
     }
 
     fn add(&mut self, tag: Tag, bytes: &[u8]) -> Result<()> {
-        self.last_tag = Some(tag);
+        self.add_value(tag, bytes, false)
+    }
+
+    fn add_value(&mut self, tag: Tag, bytes: &[u8], is_empty: bool) -> Result<()> {
+        (self.last_tag, self.is_empty) = (Some(tag), is_empty);
         self.shape.digest = XxHash64::oneshot(self.shape.digest ^ tag as u64, bytes);
         Ok(())
     }
 
     fn add_null(&mut self, tag: Tag) -> Result<()> {
         self.shape.has_null_in_some |= matches!(self.last_tag, Some(Tag::Some));
-        self.add(tag, &[])
+        self.add_value(tag, &[], true)
     }
 
     fn add_inner<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
@@ -141,37 +151,63 @@ impl Inspector {
         result
     }
 
-    fn begin(&mut self, is_ordered: bool) -> Result<Collection<'_>> {
-        self.add(Tag::Begin, &[])?;
-        let outer = (!is_ordered).then(|| std::mem::take(&mut self.shape.digest));
-        Ok(Collection { inspector: self, outer, sum: 0 })
+    /// Adds the content of a `Some` or of a variant, which are never empty.
+    fn add_content<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.add_inner(value).map(|()| self.is_empty = false)
     }
 
-    fn begin_variant(&mut self, variant: &str) -> Result<Collection<'_>> {
-        self.add(Tag::Name, variant.as_bytes())?;
-        self.begin(true)
+    fn begin(&mut self, kind: Kind, is_ordered: bool) -> Result<Collection<'_>> {
+        self.add(Tag::Begin, &[])?;
+        let outer = (!is_ordered).then(|| std::mem::take(&mut self.shape.digest));
+        Ok(Collection { inspector: self, kind, outer, sum: 0, is_empty: true })
     }
+
+    fn begin_struct(&mut self) -> Result<Collection<'_>> {
+        match self.ordered {
+            Ordered::Lists => self.begin(Kind::Fields, false),
+            Ordered::Tuples => self.begin(Kind::Tuple, true),
+        }
+    }
+}
+
+/// What an empty element means for its collection.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    /// It counts like any other element, as in a list or a map.
+    Items,
+    /// It has a digest, but leaves the collection empty.
+    Tuple,
+    /// It counts as absent.
+    Fields,
 }
 
 /// A sequence, map or struct. If it has no order, the digests of its elements are added up.
 struct Collection<'a> {
     inspector: &'a mut Inspector,
+    kind: Kind,
     /// The digest before a collection without an order.
     outer: Option<u64>,
     sum: u64,
+    is_empty: bool,
 }
 
 impl Collection<'_> {
     fn add_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
         self.inspector.add_inner(value)?;
+        self.is_empty &= self.inspector.is_empty && self.kind != Kind::Items;
         if self.outer.is_some() {
-            self.sum = self.sum.wrapping_add(std::mem::take(&mut self.inspector.shape.digest));
+            let digest = std::mem::take(&mut self.inspector.shape.digest);
+            if !(self.inspector.is_empty && self.kind == Kind::Fields) {
+                self.sum = self.sum.wrapping_add(digest);
+            }
         }
         Ok(())
     }
 
     fn add_field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<()> {
-        self.inspector.add(Tag::Name, name.as_bytes())?;
+        // The names of a struct with `flatten` arrive as texts.
+        let tag = if self.kind == Kind::Fields { Tag::Text } else { Tag::Name };
+        self.inspector.add(tag, name.as_bytes())?;
         self.add_element(value)
     }
 
@@ -179,14 +215,18 @@ impl Collection<'_> {
         if let Some(outer) = self.outer {
             self.inspector.shape.digest = outer;
         }
-        self.inspector.add(Tag::End, &self.sum.to_le_bytes())
+        self.inspector.add_value(Tag::End, &self.sum.to_le_bytes(), self.is_empty)
     }
 }
 
 macro_rules! integers {
     ($tag:expr, $($function:ident($type:ty)),*) => {$(
         fn $function(self, number: $type) -> Result<()> {
-            self.add($tag, &number.to_le_bytes())
+            match (self.ordered, u128::try_from(number)) {
+                (Ordered::Tuples, _) => self.add($tag, &number.to_le_bytes()),
+                (_, Ok(wide)) => self.add_value(Tag::Unsigned, &wide.to_le_bytes(), wide == 0),
+                (_, Err(_)) => self.add(Tag::Signed, &(number as i128).to_le_bytes()),
+            }
         }
     )*};
 }
@@ -208,7 +248,7 @@ impl<'a> Serializer for &'a mut Inspector {
     integers!(Tag::Unsigned, serialize_u64(u64), serialize_u128(u128));
 
     fn serialize_bool(self, flag: bool) -> Result<()> {
-        self.add(Tag::Bool, &[u8::from(flag)])
+        self.add_value(Tag::Bool, &[u8::from(flag)], !flag)
     }
 
     fn serialize_f32(self, number: f32) -> Result<()> {
@@ -220,7 +260,7 @@ impl<'a> Serializer for &'a mut Inspector {
         self.shape.has_non_finite |= !number.is_finite();
         // The bits of a NaN differ between processors.
         let bits = if number.is_nan() { u64::MAX } else { number.to_bits() };
-        self.add(Tag::Float, &bits.to_le_bytes())
+        self.add_value(Tag::Float, &bits.to_le_bytes(), number == 0.0)
     }
 
     fn serialize_char(self, character: char) -> Result<()> {
@@ -228,11 +268,12 @@ impl<'a> Serializer for &'a mut Inspector {
     }
 
     fn serialize_str(self, text: &str) -> Result<()> {
-        self.add(Tag::Text, if self.is_outline { &[] } else { text.as_bytes() })
+        let bytes = if self.is_outline { &[] } else { text.as_bytes() };
+        self.add_value(Tag::Text, bytes, text.is_empty())
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<()> {
-        self.add(Tag::Bytes, bytes)
+        self.add_value(Tag::Bytes, bytes, bytes.is_empty())
     }
 
     fn serialize_none(self) -> Result<()> {
@@ -241,7 +282,7 @@ impl<'a> Serializer for &'a mut Inspector {
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<()> {
         self.add(Tag::Some, &[])?;
-        self.add_inner(value)
+        self.add_content(value)
     }
 
     fn serialize_unit(self) -> Result<()> {
@@ -270,35 +311,36 @@ impl<'a> Serializer for &'a mut Inspector {
         value: &T,
     ) -> Result<()> {
         self.add(Tag::Name, variant.as_bytes())?;
-        self.add_inner(value)
+        self.add_content(value)
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'a>> {
-        self.begin(self.ordered != Ordered::Tuples)
+        self.begin(Kind::Items, self.ordered != Ordered::Tuples)
     }
 
     /// Serde presents a hash set like a list, so only the name of its type reveals it.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
-        let is_hashed = || type_name::<I>().split('<').next().is_some_and(|it| it.contains("hash"));
+        let is_hashed = || {
+            let source = type_name::<I>().split('<').find(|it| !it.contains("::iter::adapters::"));
+            source.is_some_and(|it| it.contains("hash"))
+        };
         let is_copy = || {
             let item = type_name::<I::Item>();
             item.starts_with("&serde::") && item.ends_with("::Content")
         };
-        let mut collection = self.begin(match self.ordered {
-            Ordered::Lists => !is_hashed() && !is_copy(),
-            Ordered::Tuples => false,
-        })?;
+        let is_ordered = self.ordered == Ordered::Lists && !is_hashed() && !is_copy();
+        let mut collection = self.begin(Kind::Items, is_ordered)?;
         items.into_iter().try_for_each(|item| collection.add_element(&item))?;
         collection.finish()
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Collection<'a>> {
-        self.begin(true)
+        self.begin(Kind::Tuple, true)
     }
 
     fn serialize_tuple_struct(self, name: &str, _: usize) -> Result<Collection<'a>> {
         self.add_struct(name)?;
-        self.begin(true)
+        self.begin(Kind::Tuple, true)
     }
 
     fn serialize_tuple_variant(
@@ -308,16 +350,29 @@ impl<'a> Serializer for &'a mut Inspector {
         variant: &str,
         _: usize,
     ) -> Result<Collection<'a>> {
-        self.begin_variant(variant)
+        self.add(Tag::Name, variant.as_bytes())?;
+        Ok(Collection { is_empty: false, ..self.begin(Kind::Tuple, true)? })
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Collection<'a>> {
-        self.begin(false)
+    /// Serde presents a struct with `flatten` as a map without a length.
+    fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a>> {
+        let is_struct = len.is_none() && self.ordered == Ordered::Lists;
+        self.begin(if is_struct { Kind::Fields } else { Kind::Items }, false)
+    }
+
+    /// This is always a map, even if its iterator has no length.
+    fn collect_map<K: Serialize, V: Serialize, I>(self, entries: I) -> Result<()>
+    where
+        I: IntoIterator<Item = (K, V)>,
+    {
+        let mut map = self.begin(Kind::Items, false)?;
+        entries.into_iter().try_for_each(|(key, value)| map.serialize_entry(&key, &value))?;
+        map.finish()
     }
 
     fn serialize_struct(self, name: &str, _: usize) -> Result<Collection<'a>> {
         self.add_struct(name)?;
-        self.begin(true)
+        self.begin_struct()
     }
 
     fn serialize_struct_variant(
@@ -327,7 +382,8 @@ impl<'a> Serializer for &'a mut Inspector {
         variant: &str,
         _: usize,
     ) -> Result<Collection<'a>> {
-        self.begin_variant(variant)
+        self.add(Tag::Name, variant.as_bytes())?;
+        Ok(Collection { is_empty: false, ..self.begin_struct()? })
     }
 }
 
@@ -398,11 +454,107 @@ mod tests {
         assert_eq!(digest(map()), digest(map()));
     }
 
-    /// All nodes of a cluster must compute the same digest, whatever their version of the library.
+    /// All nodes of a cluster must compute the same digest at one feature level.
     #[test]
     fn the_algorithm_does_not_change() {
         let value = (BTreeMap::from([("a", Some(1.5))]), vec![-1_i8], 2_u64, (), true);
-        assert_eq!(digest(value), 10_296_796_646_678_574_339);
+        assert_eq!(digest(Added { id: 0, added: value }), 664_148_883_563_565_830);
+    }
+
+    /// These digests decide how old entries are applied.
+    #[test]
+    fn the_algorithm_for_copies_does_not_change() {
+        #[derive(serde::Serialize)]
+        enum Variant {
+            Struct { empty: u8, time: std::time::Duration },
+            Tuple(i16, Option<String>),
+        }
+        let variants =
+            [Variant::Struct { empty: 0, time: Default::default() }, Variant::Tuple(-1, None)];
+        let value = (variants, BTreeMap::from([("a", vec![0.0, 1.5])]), false);
+        assert_eq!(inspect(&value, Ordered::Tuples).unwrap().digest, 501_724_514_333_902_428);
+    }
+
+    #[derive(Default, serde::Serialize)]
+    struct Added<T> {
+        id: u8,
+        added: T,
+    }
+
+    fn is_empty(added: impl Serialize) -> bool {
+        #[derive(serde::Serialize)]
+        struct Before {
+            id: u8,
+        }
+        digest(Added { id: 1, added }) == digest(Before { id: 1 })
+    }
+
+    #[test]
+    fn an_empty_field_counts_as_absent() {
+        #[derive(serde::Serialize)]
+        struct Newtype(u64);
+        assert!(is_empty(None::<u8>) && is_empty(()) && is_empty(false) && is_empty(""));
+        assert!(is_empty(0_i8) && is_empty(0_u128) && is_empty(0.0) && is_empty(Newtype(0)));
+        assert!(is_empty(Vec::<u8>::new()) && is_empty(HashMap::<u8, u8>::new()));
+        assert!(is_empty(Added::<Added<String>>::default()) && is_empty((0, [false; 2])));
+    }
+
+    #[test]
+    fn elements_entries_and_variants_are_never_absent() {
+        #[derive(serde::Serialize)]
+        enum Variant {
+            Unit,
+            Struct { count: u8 },
+            Tuple(u8, u8),
+        }
+        struct Filtered;
+        impl Serialize for Filtered {
+            fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+                to.collect_map([("a", 0)].into_iter().filter(|_| true))
+            }
+        }
+        assert!(!is_empty(Some(0)) && !is_empty(Ok::<u8, u8>(0)) && !is_empty(vec![0]));
+        assert!(!is_empty(BTreeMap::from([("a", 0)])) && !is_empty(Filtered));
+        assert!(!is_empty(Variant::Unit) && !is_empty(Variant::Struct { count: 0 }));
+        assert!(!is_empty(Variant::Tuple(0, 0)) && !is_empty((1, 0)) && !is_empty(f64::NAN));
+        assert_ne!(digest(BTreeMap::from([("a", 0)])), digest(BTreeMap::from([("b", 0)])));
+        assert_ne!(digest((1, 0)), digest((0, 1)));
+    }
+
+    #[test]
+    fn the_order_of_fields_and_the_width_of_integers_are_ignored() {
+        #[derive(serde::Serialize)]
+        enum Before {
+            Order { id: u8, added: i8 },
+        }
+        #[derive(serde::Serialize)]
+        enum After {
+            Order { added: i128, note: String, id: i64 },
+        }
+        #[derive(serde::Serialize)]
+        struct Flattened {
+            note: String,
+            #[serde(flatten)]
+            rest: Added<i64>,
+        }
+        let after = After::Order { added: -2, note: String::new(), id: 1 };
+        assert_eq!(digest(Before::Order { id: 1, added: -2 }), digest(after));
+        let flattened = Flattened { note: String::new(), rest: Added { id: 1, added: 2 } };
+        assert_eq!(digest(flattened), digest(Added { id: 1, added: 2_u8 }));
+        assert_ne!(digest(Added { id: 1, added: 2 }), digest(Added { id: 2, added: 1 }));
+        assert_ne!(digest(-1), digest(u128::MAX));
+    }
+
+    #[test]
+    fn the_order_of_a_hash_map_that_is_written_as_a_list_is_ignored() {
+        struct Pairs(HashMap<u32, u32>);
+        impl Serialize for Pairs {
+            fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+                to.collect_seq(self.0.iter().map(|(key, value)| [key, value]))
+            }
+        }
+        let pairs = || Pairs((0..100).zip(0..).collect());
+        assert_eq!(digest(pairs()), digest(pairs()));
     }
 
     #[test]
