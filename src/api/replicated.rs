@@ -215,8 +215,10 @@ pub trait Replicated: Restorable + Send + 'static {
     /// Returns a hash of the state. See [`StateMachine::digest`].
     ///
     /// By default, returns `None`. The node then hashes a state with `Serialize` itself, and ignores
-    /// the order in maps and hash sets. Implement this function for other collections whose order
-    /// can differ, or to leave out parts of the state.
+    /// the order in maps and hash sets, the order of fields, and the width of integers. It skips each
+    /// field that is empty: `None`, false, zero, an empty text or collection, or a struct or tuple of
+    /// such values. Implement this function for other collections whose order can differ, or to leave
+    /// out parts of the state.
     ///
     /// In the variants of a flattened enum, serde does not distinguish hash sets from lists. So the
     /// node ignores the order of both there.
@@ -424,6 +426,12 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
 /// - A `Deserialize` that returns another value, as for ambiguous untagged enums. Mark a cache with
 ///   `#[serde(skip)]` instead of `skip_deserializing`.
 ///
+/// # Unknown fields
+///
+/// A node stops if its snapshot has a field that the type does not know, unless this field is empty.
+/// The error names the field. See
+/// [`guide::state_machines`](crate::guide::state_machines#new-versions-of-your-program).
+///
 /// # Shared state
 ///
 /// When a state with `Deserialize` is restored, a new value replaces it. An `Arc` in it is then
@@ -499,7 +507,7 @@ impl<T: Serialize + DeserializeOwned> Restorable for T {
     }
 
     fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        *self = state::load(snapshot)?;
+        *self = state::restore(snapshot)?;
         Ok(())
     }
 

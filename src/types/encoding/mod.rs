@@ -3,8 +3,8 @@
 //! - `content` decodes the values of clients.
 //! - `command_buf` contains the value of a command, with room for its header.
 //! - `json` encodes requests and replies, and `state` the state of a typed state machine. `shape`
-//!   checks their values, and `fields` the fields of a command. `plain` finds the types that need
-//!   fewer checks.
+//!   checks their values, `fields` the fields of a command, and `lost_fields` those of a snapshot.
+//!   `plain` finds the types that need fewer checks.
 //! - `output` converts the results of commands and queries.
 //! - `reader` decodes primitive values, and encodes varints.
 //! - `entry` encodes and decodes log entries and memberships.
@@ -19,6 +19,7 @@ pub mod content;
 pub mod entry;
 pub(crate) mod fields;
 pub mod json;
+mod lost_fields;
 pub mod output;
 mod plain;
 pub mod reader;

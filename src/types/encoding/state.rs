@@ -11,21 +11,21 @@
 
 use std::any::type_name;
 use std::collections::BTreeSet;
+use std::panic::catch_unwind;
 
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::content::without_values;
+use super::content::{excerpt, without_values};
 use super::json;
+use super::lost_fields::{MESSAGE_PACK_MARK, Restored};
+use super::plain::is_plain;
 use super::shape::{NON_FINITE, Ordered, Shape, inspect};
 
 /// The same type as the public `BoxError`.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The first byte of a state in MessagePack. JSON never contains this byte.
-const MESSAGE_PACK_MARK: u8 = 0xc1;
 
 /// Maximum length of the JSON of a state that is also written as MessagePack as a precaution, in
 /// bytes. The clients wait meanwhile.
@@ -101,7 +101,56 @@ fn fallback<T: Serialize>(state: &T, shape: Shape, json_bytes: usize) -> Fallbac
     to_message_pack(state).map_or(Fallback::None, Fallback::Written)
 }
 
-pub(crate) fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
+/// Decodes a snapshot. Fails if the type drops a field that is not empty.
+pub(crate) fn restore<T: Serialize + DeserializeOwned>(snapshot: &[u8]) -> Result<T, BoxError> {
+    let mut ignored = BTreeSet::new();
+    let (state, is_ignored_complete) = match load_and_list::<T>(snapshot, &mut ignored) {
+        Some(state) => (state, is_plain::<T>()),
+        None => (load(snapshot)?, false),
+    };
+    if is_ignored_complete && ignored.is_empty() {
+        return Ok(state);
+    }
+    // The digest comes first, because it limits the recursion of the other serializers.
+    let digest = |state: &T| inspect(state, Ordered::Tuples).ok().map(|shape| shape.digest);
+    let Some(expected) = digest(&state) else { return Ok(state) };
+    let json = (snapshot.first() != Some(&MESSAGE_PACK_MARK)).then(|| json::to_vec(&state).ok());
+    let Some(written) = json.flatten().or_else(|| to_message_pack(&state).ok()) else {
+        return Ok(state);
+    };
+    // A `Deserialize` of the program may panic at a changed snapshot.
+    let is_same = |changed: &[u8]| {
+        let copy = catch_unwind(|| load::<T>(changed).ok());
+        copy.is_ok_and(|copy| copy.and_then(|it| digest(&it)) == Some(expected))
+    };
+    let restored = Restored { snapshot, written: &written, ignored: &ignored, is_ignored_complete };
+    let Some(name) = restored.lost_field(is_same).map(excerpt) else { return Ok(state) };
+    Err(format!(
+        "the state has no field `{name}`, so its data in the snapshot would be lost. If you have \
+         renamed the field, add `#[serde(alias = \"{name}\")]`. To drop the data, keep the field \
+         and its type with `#[serde(default, skip_serializing)]`. If a newer version of the program \
+         has added the field, start that version"
+    )
+    .into())
+}
+
+/// Like `load`, but lists the names of the dropped fields. Also fails at a key such as a tuple.
+fn load_and_list<T: DeserializeOwned>(bytes: &[u8], names: &mut BTreeSet<String>) -> Option<T> {
+    let add = |path: serde_ignored::Path<'_>| {
+        if let serde_ignored::Path::Map { key, .. } = path {
+            names.insert(key);
+        }
+    };
+    let [MESSAGE_PACK_MARK, rest @ ..] = bytes else {
+        let mut parser = serde_json::Deserializer::from_slice(bytes);
+        return serde_ignored::deserialize(&mut parser, add).ok().filter(|_| parser.end().is_ok());
+    };
+    NEEDS_MESSAGE_PACK.lock().insert(type_name::<T>());
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(rest).with_human_readable();
+    serde_ignored::deserialize(&mut decoder, add).ok()
+}
+
+fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let [MESSAGE_PACK_MARK, rest @ ..] = bytes else {
         return Ok(serde_json::from_slice(bytes).map_err(|error| without_values(&error))?);
     };
@@ -241,6 +290,149 @@ mod tests {
         }
         let bytes = saved(&Grid { at: [((1, 2), true)].into() }).unwrap();
         assert_eq!(bytes, b"\xc1\x81\xa2at\x81\x92\x01\x02\xc3");
+    }
+
+    /// Returns the field that the error names, which must be the same in both formats.
+    #[track_caller]
+    fn lost<T: Serialize + DeserializeOwned>(json: &str) -> Option<String> {
+        let packed = to_message_pack(&serde_json::from_str::<Value>(json).unwrap()).unwrap();
+        let [of_json, of_packed] = [json.as_bytes(), &packed].map(|bytes| {
+            let error = restore::<T>(bytes).err()?.to_string();
+            assert!(error.starts_with("the state has no field"), "{error}");
+            error.split('`').nth(1).map(str::to_string)
+        });
+        assert_eq!(of_json, of_packed, "{json}");
+        of_json
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Order {
+        #[serde(alias = "number")]
+        id: u8,
+        #[serde(skip_serializing)]
+        former: Value,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Paid {
+            #[serde(default)]
+            fee: u8,
+        },
+        Placed {
+            #[serde(default, alias = "item")]
+            order: Order,
+        },
+    }
+
+    /// Puts some fields of an `Order` in the place of `FIELDS`.
+    #[track_caller]
+    fn check_fields<T: Serialize + DeserializeOwned>(json: &str) {
+        let lost = |fields: &str| lost::<T>(&json.replace("FIELDS", fields));
+        for empty in ["null", "false", "0", "0.0", r#""""#, "[]", "{}", r#"{"a":0,"b":{"c":[]}}"#] {
+            assert_eq!(lost(&format!(r#""id":1,"fee":{empty}"#)), None, "{empty}");
+        }
+        for data in ["true", "-1", "0.5", r#""\n""#, "[0]", r#"{"a":0,"secret":{"c":1}}"#] {
+            assert_eq!(lost(&format!(r#""id":1,"fee":{data}"#)).unwrap(), "fee", "{data}");
+        }
+        assert_eq!(lost(r#""number":1,"former":{"secret":{"a":1}}"#), None);
+        let many: String = (0..100).map(|key| format!(r#""a{key}":1,"#)).collect();
+        assert_eq!(
+            lost(&format!(r#""former":{{{many}"b":1}},"fee":1,"number":1"#)).unwrap(),
+            "fee"
+        );
+        let many = many.replace(":1", ":0");
+        assert_eq!(lost(&format!(r#"{many}"id":1,"fee":1"#)).unwrap(), "fee");
+    }
+
+    #[test]
+    fn a_snapshot_may_have_unknown_fields_only_if_they_are_empty() {
+        #[derive(Serialize, Deserialize)]
+        struct Flattened {
+            #[serde(flatten)]
+            order: Order,
+        }
+        #[derive(Serialize, Deserialize)]
+        #[serde(untagged)]
+        enum Untagged {
+            One { order: Order },
+        }
+        check_fields::<Order>("{FIELDS}");
+        check_fields::<HashMap<String, Vec<Order>>>(r#"{"fee":[{"id":2},{FIELDS}]}"#);
+        check_fields::<Result<Order, ()>>(r#"{"Ok":{FIELDS}}"#);
+        check_fields::<Event>(r#"{"type":"Placed","order":{FIELDS}}"#);
+        check_fields::<Event>(r#"{"type":"Placed","item":{FIELDS}}"#);
+        check_fields::<Untagged>(r#"{"order":{FIELDS}}"#);
+        check_fields::<Flattened>("{FIELDS}");
+    }
+
+    #[test]
+    fn a_field_that_only_another_variant_knows_is_found() {
+        #[derive(Serialize)]
+        #[serde(tag = "type")]
+        enum Before {
+            Paid { fee: u8 },
+            Placed { fee: u8 },
+        }
+        let mut before = BTreeMap::from_iter((0..100).map(|id| (id, Before::Paid { fee: 1 })));
+        before.insert(100, Before::Placed { fee: 1 });
+        for bytes in [json::to_vec(&before).unwrap(), to_message_pack(&before).unwrap()] {
+            let error = restore::<HashMap<u8, Event>>(&bytes).err().unwrap().to_string();
+            assert!(error.contains("no field `fee`"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_field_is_found_in_a_state_with_tuples_as_keys() {
+        #[derive(Serialize)]
+        struct Before {
+            number: u8,
+            fee: u128,
+        }
+        let restored = |fee| {
+            let bytes = to_message_pack(&HashMap::from([((1, 2), Before { number: 1, fee })]));
+            restore::<HashMap<(u8, u8), Order>>(&bytes.unwrap()).map(|it| it[&(1, 2)].id)
+        };
+        assert_eq!(restored(0).unwrap(), 1);
+        assert!(restored(1).unwrap_err().to_string().contains("no field `fee`"));
+    }
+
+    #[test]
+    fn a_conversion_may_consume_fields() {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Stored {
+            Second { sum: u8 },
+            First { amounts: HashMap<String, u8> },
+        }
+        #[derive(Serialize, Deserialize)]
+        #[serde(from = "Stored")]
+        struct Total {
+            sum: u8,
+        }
+        impl From<Stored> for Total {
+            fn from(stored: Stored) -> Total {
+                match stored {
+                    Stored::Second { sum } => Total { sum },
+                    Stored::First { amounts } => Total { sum: amounts.values().sum() },
+                }
+            }
+        }
+        assert_eq!(lost::<Total>(r#"{"amounts":{"ann":7,"bob":2}}"#), None);
+        assert_eq!(lost::<Total>(r#"{"amounts":{"ann":7},"fee":2}"#).unwrap(), "fee");
+    }
+
+    #[test]
+    fn a_type_restores_the_fields_that_it_only_writes() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        struct Named {
+            id: u8,
+        }
+        assert_eq!(lost::<Vec<Named>>(r#"[{"type":"Named","id":1}]"#), None);
+        assert!(restore::<u8>(b"1 2").is_err(), "the whole text must be one state");
     }
 
     #[test]
