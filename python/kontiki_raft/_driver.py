@@ -1,5 +1,6 @@
 """Runs a replicated class for the native module."""
 
+import hashlib
 import json
 from collections.abc import Callable
 
@@ -7,7 +8,7 @@ from . import _outcome
 from ._native import encode
 from ._runtime import logger
 from .errors import Fatal
-from .replicated import Replicated, kind_of, parameters_of
+from .replicated import Replicated, kind_of, parameters_of, values_of
 
 # These depend on the machine, so the other nodes may have applied the command.
 _FATAL = (Fatal, MemoryError, RecursionError)
@@ -18,11 +19,12 @@ _MAX_CHECKED_CALLS = 1024
 
 
 class Driver:
-    """An exception that a method of the driver raises stops the node."""
+    """An exception that a method of the driver raises stops the node, except in `digest`."""
 
     def __init__(self, create: Callable[[], object]) -> None:
         self._state = self._new_state(create)
         self._state.snapshot()  # refuses a state that cannot be saved before the node has any data
+        self.digest()  # the same for a wrong `digest`
         self._has_checks = type(self._state).snapshot is Replicated.snapshot
         # The number of the last call of each method, and the commands that need no further check.
         self._calls: dict[str, int] = {}
@@ -51,7 +53,33 @@ class Driver:
         return self._state.snapshot()
 
     def restore(self, snapshot: bytes) -> None:
-        self._state.restore(snapshot)
+        """The check comes last, so that the `restore` of a subclass can move an attribute."""
+        state = self._state
+        state.restore(snapshot)
+        former = getattr(state, "_kontiki_former", ()) if hasattr(state, "_kontiki_initial") else ()
+        for name in former:
+            if vars(state).get(name):
+                raise Fatal(
+                    f"{type(state).__name__}.__init__ does not set the attribute {name!r}, so its "
+                    "data in the snapshot would be lost. If you have renamed or removed it, define "
+                    "`restore`, and move or delete it after `super().restore(snapshot)`. If a "
+                    "newer version of the class has added it, start that version"
+                )
+
+    def digest(self) -> int | None:
+        """Returns `None` if only the bytes of the snapshot can be compared."""
+        cls = type(self._state)
+        own = getattr(cls, "digest", None)
+        if callable(own) and kind_of(cls, "digest") is None:
+            content = own(self._state)
+        elif cls.snapshot is Replicated.snapshot:
+            content = values_of(self._state)
+        else:
+            return None
+        if not isinstance(content, int | bytes):
+            raise TypeError(f"{cls.__name__}.digest must return an int or bytes")
+        content = hex(content).encode() if isinstance(content, int) else content
+        return int.from_bytes(hashlib.sha256(content).digest()[:8], "little")
 
     def apply(self, call: str, index: int, term: int) -> str:
         state = self._state
@@ -65,6 +93,7 @@ class Driver:
         except _FATAL:
             raise
         except BaseException as error:
+            _stop_if_local(error)
             return _outcome.of_exception(error)
         finally:
             del state.log_position  # a restored node would not have it
@@ -83,7 +112,8 @@ class Driver:
             self._checked(method, "hook", lambda: getattr(self._state, method)(*arguments))
         except _FATAL:
             raise
-        except BaseException:
+        except BaseException as error:
+            _stop_if_local(error)
             logger.exception("%s has raised an exception", method)
 
     def _run(self, name: str, kind: str, args: list[object], kwargs: dict[str, object]) -> str:
@@ -129,6 +159,12 @@ class Driver:
             self._has_checks = False
             return None
         return snapshot
+
+
+def _stop_if_local(error: BaseException) -> None:
+    """Stops at an error of this machine, because the other nodes may have applied the command."""
+    if (cause := _outcome.system_error_in(error)) is not None:
+        raise Fatal(f"the system has reported {type(cause).__name__}: {cause}") from error
 
 
 def _signature(method: Callable[..., object]) -> dict[str, object]:

@@ -16,9 +16,49 @@ from .errors import CommandError
 # The attribute with the text of an exception. The program `kontiki` recognizes an exception by it.
 _TEXT = "__kontiki_text__"
 
+# The result codes of SQLite that depend on the machine. Python 3.10 reports only their texts.
+_SQLITE_FAULTS = {
+    3: "access permission denied",
+    5: "database is locked",
+    8: "attempt to write a readonly database",
+    10: "disk I/O error",
+    11: "database disk image is malformed",
+    13: "database or disk is full",
+    14: "unable to open database file",
+    15: "locking protocol",
+    26: "file is not a database",
+}
+
 # The parser inside `json.loads`, which takes a third of its time for a short text. It reads a text
 # from a position without spaces, and returns the value and its end.
 scan: Callable[[str, int], tuple[Any, int]] = vars(json.JSONDecoder())["scan_once"]
+
+
+def system_error_in(error: BaseException) -> BaseException | None:
+    """Returns an error of the system among an exception, its causes and its members."""
+    remaining: list[object] = [error]
+    seen = set()
+    while remaining:
+        found = remaining.pop()
+        if not isinstance(found, BaseException) or id(found) in seen:
+            continue
+        seen.add(id(found))
+        remaining += [found.__cause__, found.__context__]
+        with contextlib.suppress(Exception):  # an attribute may be a property of the program
+            if _is_system_error(found):
+                return found
+            remaining += getattr(found, "exceptions", ())
+    return None
+
+
+def _is_system_error(error: BaseException) -> bool:
+    if isinstance(error, OSError):
+        return isinstance(error.errno, int)
+    if "sqlite3" in sys.modules and isinstance(error, sys.modules["sqlite3"].Error):
+        if (code := getattr(error, "sqlite_errorcode", None)) is not None:
+            return code & 0xFF in _SQLITE_FAULTS  # the higher bits have details
+        return str(error) in _SQLITE_FAULTS.values()
+    return isinstance(error, MemoryError)
 
 
 def of_exception(error: BaseException) -> str:

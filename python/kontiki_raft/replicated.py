@@ -12,7 +12,8 @@ from . import _native
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# The key in a snapshot that lists the attributes of `__init__` that a command has deleted.
+# The key in a snapshot that lists the attributes of `__init__` that a command has deleted. The list
+# ends with a list of all attributes of `__init__`, because older nodes ignore it only there.
 _DELETED = "(deleted)"
 
 if TYPE_CHECKING:
@@ -59,10 +60,12 @@ def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Paramet
 class Replicated:
     """The base of a state machine. Its attributes are the state, and are saved as JSON."""
 
-    __slots__ = ("__dict__", "_kontiki_initial", "log_position")
+    __slots__ = ("__dict__", "_kontiki_former", "_kontiki_initial", "log_position")
 
     # The attributes after `__init__`, once a node has the object.
     _kontiki_initial: dict[str, object]
+    # The attributes that `__init__` sets only in the version that has saved the last snapshot.
+    _kontiki_former: list[str]
 
     log_position: tuple[int, int]
     """The index and the term of the command that is being applied."""
@@ -85,8 +88,8 @@ class Replicated:
                 if isinstance(value, list | dict | set) and not name.startswith("__"):
                     raise TypeError(f"the class attribute {name} is not saved; set it in __init__")
         state = vars(self)
-        if deleted := [it for it in getattr(self, "_kontiki_initial", ()) if it not in state]:
-            state = {**state, _DELETED: deleted}
+        if initial := list(getattr(self, "_kontiki_initial", ())):
+            state = {**state, _DELETED: [*(it for it in initial if it not in state), initial]}
         return _native.encode_state(state, "state").encode()
 
     def restore(self, snapshot: bytes) -> None:
@@ -96,5 +99,14 @@ class Replicated:
         """
         state = json.loads(snapshot)
         deleted = state.pop(_DELETED, ())
-        state = copy.deepcopy(getattr(self, "_kontiki_initial", {})) | state
+        initial = getattr(self, "_kontiki_initial", {})
+        state = copy.deepcopy(initial) | state
         self.__dict__ = {name: value for name, value in state.items() if name not in deleted}
+        saved = deleted[-1] if deleted and isinstance(deleted[-1], list) else []
+        self._kontiki_former = [name for name in saved if name not in initial]
+
+
+def values_of(state: Replicated) -> bytes:
+    """Returns the same bytes for equal states. An empty attribute counts as absent."""
+    values = {name: value for name, value in vars(state).items() if value and name != _DELETED}
+    return json.dumps(values, sort_keys=True).encode()

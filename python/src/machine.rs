@@ -152,6 +152,11 @@ impl Replicated for PythonClass {
     fn next_tick(&self) -> Option<Duration> {
         self.next_tick
     }
+
+    fn digest(&self) -> Option<u64> {
+        let digest = self.call("digest", ());
+        digest.inspect_err(|error| log::warn!("the state has no digest: {error}")).ok()?
+    }
 }
 
 impl Restorable for PythonClass {

@@ -8,7 +8,7 @@ import pickle
 
 import pytest
 
-from kontiki_raft import Client, Config, RaftNode, Replicated, _outcome, command
+from kontiki_raft import Client, Config, RaftNode, Replicated, _outcome, command, query
 
 DAY = datetime.date(2020, 1, 2)
 
@@ -46,7 +46,7 @@ class Slotted(Exception):
 
 class DiskError(OSError):
     def __init__(self, item):
-        super().__init__(errno.ENOSPC, "no space", item)
+        super().__init__("full", "no space", item)
 
 
 class Unprintable(Exception):
@@ -61,7 +61,7 @@ CASES = [
     (lambda: Frozen("nails"), True),
     (lambda: Slotted("nails"), True),
     (lambda: DiskError("nails"), True),
-    (lambda: FileNotFoundError(errno.ENOENT, "missing", "/nails"), True),
+    (lambda: FileNotFoundError(None, "missing", "/nails"), True),
     (lambda: OSError("plain"), True),
     (lambda: ValueError({1}), True),
     (lambda: json.JSONDecodeError("bad", "{", 1), True),
@@ -73,6 +73,10 @@ class Failing(Replicated):
     @command
     def fail(self, case):
         raise CASES[case][0]()
+
+    @query
+    def open(self):
+        raise FileNotFoundError(errno.ENOENT, "missing", "/nails")
 
     @command
     def fail_without_text(self):
@@ -95,6 +99,12 @@ def test_an_exception_has_its_type_its_text_and_its_plain_attributes(client, cas
     for name in ["item", "errno", "filename", "pos"]:
         assert getattr(error, name, None) == getattr(expected, name, None)
     assert is_exact or str(pickle.loads(pickle.dumps(error))) == str(expected)
+
+
+def test_an_error_of_the_system_in_a_query_has_its_number(client):
+    with pytest.raises(FileNotFoundError, match=r"\[Errno 2\] missing: '/nails'") as raised:
+        client.open().wait()
+    assert (raised.value.errno, raised.value.filename) == (errno.ENOENT, "/nails")
 
 
 def test_an_exception_without_a_text_gets_one(client):
