@@ -17,8 +17,12 @@ use crate::common::{address, skipped, until, until_some};
 #[allow(dead_code)] // the measurements are only for the benchmark
 mod node;
 
-const STATE_MB: u64 = if cfg!(debug_assertions) { 64 } else { 1_000 };
-const LIMIT_MB: u64 = STATE_MB * 13 / 10;
+const STATE_MB: u64 = if cfg!(debug_assertions) { 128 } else { 1_000 };
+/// The memory for receiving a snapshot, according to the manual. The allocator can keep it while
+/// the node restores the state.
+const RECEIVING_MB: u64 = 48;
+const LIMIT_MB: u64 = STATE_MB * 12 / 10 + RECEIVING_MB;
+const _: () = assert!(LIMIT_MB < 2 * STATE_MB, "a copy of the state must exceed the limit");
 const SNAPSHOT_EVERY: u64 = 40;
 /// Environment variable with the name of a node. If it is set, this process runs the node.
 const NODE: &str = "KONTIKI_LARGE_STATE_NODE";
