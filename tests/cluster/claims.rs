@@ -34,10 +34,10 @@ fn blocked_owner(mut keys: Value) -> (Cluster, kontiki::shared::LockGuard, Arc<A
     let machine = |config: Config| config.state_machine(|_| Shared::with(Gate::default()));
     let cluster = ClusterBuilder::voters(1).learners(1).keys(keys).configure(machine).start();
     let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
-    let is_closed =
-        Client::<Gate>::new(cluster.node(1)).query(|gate| Arc::clone(&gate.0)).wait().unwrap();
+    let client = |node_index| Client::<Gate>::new(cluster.node(node_index)).within(TIMEOUT);
+    let is_closed = client(1).query(|gate| Arc::clone(&gate.0)).wait().unwrap();
     is_closed.store(true, Ordering::SeqCst);
-    Client::<Gate>::new(cluster.node(0)).command(()).wait().unwrap();
+    client(0).command(()).wait().unwrap();
     (cluster, guard, is_closed)
 }
 

@@ -47,14 +47,13 @@ fn assert_stable_leader(cluster: &Cluster, through: usize) {
 /// Pitfall: second-cluster.
 #[test]
 fn new_node_waits_until_it_is_added_and_then_votes() {
-    let mut cluster =
-        ClusterBuilder::voters(3).keys(long_timeouts(json!({"request_timeout_ms": 2_000}))).start();
+    let mut cluster = ClusterBuilder::voters(3).keys(long_timeouts(json!({}))).start();
     cluster.commit_everywhere(0, json!("before"));
     let new = cluster.new_member();
     until("the new node to name the nodes that it waits for", || {
         cluster.status_of(new).waiting_for == cluster.names[..3]
     });
-    let reason = rejection_reason(cluster.node(new), json!("never"));
+    let reason = rejection_reason(cluster.node(new), Request::from("never").within(ms(2_000)));
     assert!(reason.contains("waiting for node0, node1, node2"), "{reason}");
     assert!(reason.contains("`kontiki add` adds this node"), "{reason}");
     let status = cluster.status_of(new);
@@ -88,8 +87,7 @@ fn new_node_waits_until_it_is_added_and_then_votes() {
 /// Pitfall: non-voter-counted.
 #[test]
 fn learners_serve_requests_and_can_become_voters() {
-    let keys = json!({"request_timeout_ms": 1_500});
-    let mut cluster = ClusterBuilder::voters(2).learners(1).keys(keys).start();
+    let mut cluster = ClusterBuilder::voters(2).learners(1).start();
     cluster.commit_everywhere(0, json!("before"));
     for _ in 0..2 {
         let new = cluster.new_member();
@@ -108,7 +106,8 @@ fn learners_serve_requests_and_can_become_voters() {
     let gone = cluster.wait_leader();
     cluster.node(gone).stop();
     for node_index in (0..5).filter(|&node_index| node_index != gone) {
-        let error = request_error(cluster.node(node_index), json!("never"));
+        let error =
+            request_error(cluster.node(node_index), Request::from("never").within(ms(1_500)));
         assert!(
             matches!(error, RequestError::Unavailable { .. } | RequestError::Unknown),
             "{error}"
@@ -224,7 +223,7 @@ fn new_members_are_reported_before_they_are_up() {
 /// change.
 #[test]
 fn rejected_changes_report_the_reason_and_change_nothing() {
-    let cluster = ClusterBuilder::voters(3).keys(long_timeouts(json!({}))).start();
+    let cluster = ClusterBuilder::voters(3).without_elections().start();
     cluster.commit_everywhere(0, json!("before"));
     let before = cluster.status_of(0);
     let names = |members: &[kontiki::MemberStatus]| {
@@ -444,7 +443,7 @@ fn removed_members_are_passive_until_they_are_added_again() {
 /// before the entry that removed it. Its status must still be consistent.
 #[test]
 fn removed_member_does_not_report_itself_as_a_member() {
-    let keys = long_timeouts(json!({"request_timeout_ms": 2_000}));
+    let keys = long_timeouts(json!({}));
     let cluster = ClusterBuilder::voters(4).keys(keys).relay(52).start();
     cluster.commit_everywhere(0, json!("before"));
     let leader = cluster.wait_leader();

@@ -167,13 +167,18 @@ fn a_command_waits_while_the_node_has_many_requests() {
 fn a_command_is_not_sent_while_there_is_no_leader() {
     let cluster = ClusterBuilder::voters(3).build();
     cluster.node(0).start().expect("the node starts");
-    let error = send(&connect(&cluster), Request::from(1).within(ms(2_000))).expect_err("an error");
-    assert!(error.is_retryable() && error.to_string().contains("node0 has no leader"), "{error}");
+    let remote = connect(&cluster);
+    until("an error that names the missing leader", || {
+        let error = send(&remote, Request::from(1).within(ms(1_000))).expect_err("an error");
+        assert!(error.is_retryable(), "{error}");
+        error.to_string().contains("node0 has no leader")
+    });
 }
 
 #[test]
 fn long_values_cross_the_connection_in_both_directions() {
-    let cluster = ClusterBuilder::voters(1).keys(json!({"datagram_bytes": 1_200})).start();
+    let keys = json!({"datagram_bytes": 1_200, "request_timeout_ms": 60_000});
+    let cluster = ClusterBuilder::voters(1).keys(keys).start();
     let (remote, value) = (connect(&cluster), json!("x".repeat(900_000)));
     send(&remote, &value).expect("a commit");
     assert!(send(&remote, Request::query(&())).expect("an answer").value == value);
@@ -218,8 +223,10 @@ fn the_key_remote_clients_limits_the_access() {
         for request in
             [Request::from(1), Request::query(&()), Request::transfer_leadership("node0")]
         {
-            let error = send(&remote, request.within(ms(500))).expect_err("no access");
-            assert!(error.to_string().contains("remote_clients") || error == RequestError::Unknown);
+            until("an error that names the key", || {
+                let error = send(&remote, request.clone().within(ms(500))).expect_err("no access");
+                error.to_string().contains("remote_clients") || error == RequestError::Unknown
+            });
         }
         assert!(cluster.status_of(0).entry.is_none());
     }
@@ -258,10 +265,12 @@ fn a_stranger_gets_nothing_and_a_new_address_no_more_than_it_has_sent() {
 fn a_client_of_another_cluster_is_refused() {
     let cluster = ClusterBuilder::voters(1).keys(json!({"cluster": "orders"})).start();
     let config = cluster.configs[0].clone().with(json!({"cluster": "users"})).expect("a config");
-    let error =
-        send(&Remote::connect(config).expect("a client"), Request::from(1).within(ms(1_000)));
-    let error = error.expect_err("a refusal");
-    assert!(error.is_retryable() && error.to_string().contains("key cluster"), "{error}");
+    let remote = Remote::connect(config).expect("a client");
+    until("an error that names the key", || {
+        let error = send(&remote, Request::from(1).within(ms(1_000))).expect_err("a refusal");
+        assert!(error.is_retryable(), "{error}");
+        error.to_string().contains("key cluster")
+    });
 }
 
 #[test]

@@ -10,7 +10,8 @@ use crate::common::captured_log::captured_log;
 use crate::common::machine::Tally;
 use crate::common::single::{FnStateMachine, Handle, single_node_config, start_node};
 use crate::common::{
-    ClusterBuilder, address, ask, memory_config, ms, request_error, until, until_some, wait_reply,
+    ClusterBuilder, TIMEOUT, address, ask, memory_config, ms, request_error, until, until_some,
+    wait_reply,
 };
 use kontiki::{BoxError, Client, Entry, Pending, Request, RequestError, StateMachine};
 use parking_lot::Mutex;
@@ -219,9 +220,11 @@ fn a_late_query_names_the_busy_state_machine() {
     let cluster = ClusterBuilder::voters(1).tally().start();
     cluster.wait_leader();
     let client = Client::<Tally>::new(cluster.node(0));
-    let slow = client.query(|_| thread::sleep(ms(1_000)));
-    thread::sleep(ms(100));
+    let (gate, passage) = crossbeam_channel::bounded(0);
+    let slow = client.within(TIMEOUT).query(move |_| passage.iter().for_each(drop));
+    gate.send_timeout((), TIMEOUT).expect("the slow query runs");
     let error = client.within(ms(200)).query(|_| ()).wait().expect_err("the machine is busy");
+    drop(gate);
     assert!(error.to_string().contains("the state machine is busy"), "{error}");
     slow.wait().expect("an answer");
 }

@@ -117,7 +117,7 @@ fn leader_continues_after_a_failed_transfer() {
 /// The request asks for a state that exists already, so a script can repeat it.
 #[test]
 fn transfer_to_the_leader_succeeds_without_an_election() {
-    let cluster = ClusterBuilder::voters(3).learners(1).start();
+    let cluster = ClusterBuilder::voters(3).learners(1).without_elections().start();
     cluster.commit_everywhere(0, json!("before"));
     let leader = cluster.wait_leader();
     let term = cluster.status_of(leader).term;
@@ -135,7 +135,7 @@ fn transfer_to_the_leader_succeeds_without_an_election() {
 /// Transfers to learners and unknown nodes are rejected immediately with the reason.
 #[test]
 fn transfer_to_a_node_that_cannot_lead_is_rejected() {
-    let cluster = ClusterBuilder::voters(3).learners(1).start();
+    let cluster = ClusterBuilder::voters(3).learners(1).without_elections().start();
     cluster.commit_everywhere(0, json!("before"));
     let leader = cluster.wait_leader();
     let term = cluster.status_of(leader).term;

@@ -234,6 +234,12 @@ impl ClusterBuilder {
         self
     }
 
+    /// Makes the election timeout so long that a busy host causes no election. Call it after `keys`.
+    pub fn without_elections(mut self) -> ClusterBuilder {
+        self.keys["election_timeout_ms"] = json!([15_000, 30_000]);
+        self
+    }
+
     /// Stores the logs on disk, in a folder that is removed with the cluster.
     pub fn durable(self) -> ClusterBuilder {
         self.durable_if(true)

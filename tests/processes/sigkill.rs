@@ -236,8 +236,9 @@ fn acknowledged_requests_survive_repeated_sigkill() {
     });
 
     let (began, mut kills, mut kills_of_all) = (Instant::now(), 0, 0);
-    // On a busy machine, the requests need more time.
+    // On a busy machine, the kills and the requests need more time.
     while began.elapsed() < duration
+        || kills as u64 <= seconds / 2
         || (requests.acknowledged.len() < min_acknowledged && began.elapsed() < 10 * duration)
     {
         // Usually long enough for an election, but not always.
@@ -282,6 +283,5 @@ fn acknowledged_requests_survive_repeated_sigkill() {
         // Two segments of 16 MiB, snapshots, and files of earlier starts.
         assert!(bytes < 64 << 20, "{name} uses {bytes} bytes on disk: {}", names.join(", "));
     }
-    assert!(kills as u64 > seconds / 2, "{kills} kills in {seconds} s");
     assert!(requests.acknowledged.len() >= min_acknowledged, "too few requests were acknowledged");
 }

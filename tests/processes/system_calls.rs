@@ -233,5 +233,5 @@ fn a_node_runs_in_valgrind() {
     }
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=none", "--quiet"]);
-    log_of_example_in(valgrind, json!({}));
+    log_of_example_in(valgrind, json!({"request_timeout_ms": 60_000}));
 }
