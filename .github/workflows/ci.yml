@@ -22,6 +22,8 @@ jobs:
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v6
       - run: cargo test --locked --no-fail-fast
+      - run: .ci/host-tests
+        shell: bash
 
   wheel:
     strategy:

@@ -86,6 +86,7 @@ fn overloaded_nodes_do_not_skip_jobs() {
 
 /// After a long job, the next job runs for the current period, not for the one before.
 #[test]
+#[ignore = "host test: real time"]
 fn jobs_run_once_per_period_after_a_long_job() {
     const SECONDS: u64 = 2;
     let period = || SystemTime::UNIX_EPOCH.elapsed().expect("a valid clock").as_secs() / SECONDS;
@@ -187,6 +188,7 @@ fn a_wrong_clock_does_not_block_jobs() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn scheduler_commits_nothing_between_runs() {
     let clients = clients::<Shared>();
     let (runs, done) = mpsc::channel();
@@ -248,6 +250,7 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn slow_clients_do_not_block_probes() {
     let config = Config::local(["a"]).expect("a free port");
     let node = RaftNode::new(&config, "a").expect("a new node");

@@ -430,6 +430,7 @@ mod tests {
 
     /// A process that is being started has a copy of a closed socket for a moment.
     #[test]
+    #[ignore = "host test: real time"]
     fn bind_waits_for_an_address_that_is_released_soon() {
         let other = std::net::UdpSocket::bind(any_port()).unwrap();
         let address = other.local_addr().unwrap();

@@ -46,6 +46,7 @@ fn wait_recorded(cluster: &Cluster, at: usize, node_indexes: &[usize]) {
 /// in Kubernetes. The cluster commits again within a second, in at least one of five attempts: the
 /// machine may be busy.
 #[test]
+#[ignore = "host test: real time"]
 fn cluster_works_after_all_addresses_changed() {
     let mut cluster = ClusterBuilder::voters(3).durable().start();
     cluster.commit_everywhere(0, json!("before"));

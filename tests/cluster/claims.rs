@@ -42,6 +42,7 @@ fn blocked_owner(mut keys: Value) -> (Cluster, kontiki::shared::LockGuard, Arc<A
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_member_whose_state_is_behind_keeps_its_lock_and_a_break_waits_for_it() {
     let (cluster, guard, is_closed) = blocked_owner(json!({ "request_timeout_ms": 60_000 }));
     let lock = member(&cluster, 0).within(ms(4_000)).lock("lock");
@@ -54,6 +55,7 @@ fn a_member_whose_state_is_behind_keeps_its_lock_and_a_break_waits_for_it() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_member_whose_lock_is_broken_during_its_delay_neither_starts_nor_blocks_the_lock() {
     let (cluster, first, is_closed) = blocked_owner(json!({ "request_timeout_ms": 60_000 }));
     let (lock, operator) = (member(&cluster, 0).lock("lock"), remote(&cluster).lock("lock"));
@@ -66,6 +68,7 @@ fn a_member_whose_lock_is_broken_during_its_delay_neither_starts_nor_blocks_the_
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_lock_delay_does_not_use_the_minimum_time() {
     let cluster = builder(1, json!({})).start();
     let (shared, connection) = (member(&cluster, 0), Remote::connect(&cluster.configs[0]).unwrap());
@@ -110,6 +113,7 @@ fn an_owner_learns_of_a_loss_at_once_and_why() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_program_that_hangs_loses_its_claims_to_the_watchdog() {
     let cluster = builder(1, json!({})).start();
     for shared in [member(&cluster, 0), remote(&cluster).lease(100 * TIMEOUT)] {
@@ -171,6 +175,7 @@ fn a_service_that_has_lost_its_key_cannot_put_it_and_waits_for_the_next_holder()
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn the_key_of_a_healthy_service_never_vanishes_after_an_outage() {
     let machine = |config: Config| config.state_machine(|_| Shared::default());
     let keys = json!({ "request_timeout_ms": 500, "failure_timeout_ms": 2_000 });

@@ -304,6 +304,7 @@ fn the_slowest_member_determines_the_time_between_comparisons() {
 
 /// The ticks wait for the state machine of the leader, which is otherwise a reason to hand over.
 #[test]
+#[ignore = "host test: real time"]
 fn a_leader_keeps_its_role_while_it_hashes() {
     let machine = |name: &str| Slow(ms(if name == "node0" { 7_000 } else { 0 }), Arc::default());
     let keys =

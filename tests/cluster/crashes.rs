@@ -20,6 +20,7 @@ fn sees_down(cluster: &Cluster, at: usize, member: usize) -> bool {
 /// No timeout can end while the test waits.
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "host test: real time"]
 fn a_crash_is_noticed_without_a_timeout_and_a_lost_link_is_not() {
     let keys = json!({"failure_timeout_ms": 60_000, "election_timeout_ms": [8_000, 9_000]});
     let cluster = ClusterBuilder::voters(3).learners(2).keys(keys).start();
@@ -37,6 +38,7 @@ fn a_crash_is_noticed_without_a_timeout_and_a_lost_link_is_not() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_member_that_receives_nothing_has_no_token_when_it_is_marked_down() {
     let keys = json!({"failure_timeout_ms": 1_000});
     let mut cluster = ClusterBuilder::voters(1).learners(1).keys(keys).start();

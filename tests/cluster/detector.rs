@@ -122,6 +122,7 @@ fn all_nodes_report_the_same_changes_in_the_same_order() {
 /// A leader without a majority suspects no member and reports no changes. After the network is
 /// restored, it reports the changes that it missed.
 #[test]
+#[ignore = "host test: real time"]
 fn isolated_leader_suspects_nobody() {
     let (cluster, events) = start_all(ClusterBuilder::voters(5).relay(61));
     let leader = cluster.wait_leader();
@@ -166,6 +167,7 @@ fn isolated_leader_suspects_nobody() {
 
 /// The failure timeout can be as short as 20 ms if heartbeats are sent often enough.
 #[test]
+#[ignore = "host test: real time"]
 fn failure_timeout_can_be_20_ms() {
     let keys = json!({
         "heartbeat_ms": 5, "failure_timeout_ms": 20, "election_timeout_ms": [150, 300]

@@ -79,6 +79,7 @@ fn stopped_leaders_are_replaced_on_a_faulty_network() {
 /// none.
 /// Pitfall: request-without-result.
 #[test]
+#[ignore = "host test: real time"]
 fn isolated_leader_steps_down_and_its_requests_end() {
     let keys = json!({"request_timeout_ms": 2_000});
     let cluster = ClusterBuilder::voters(3).relay(5).keys(keys).tally().start();

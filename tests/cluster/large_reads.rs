@@ -18,6 +18,7 @@ fn value(round: usize) -> (usize, String) {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn a_read_ends_with_one_version_although_a_writer_is_faster() {
     let cluster = builder(1, json!({})).relay(1).start();
     let (writer, proxy) = (member(&cluster, 0), Proxy::new(&cluster.addresses));

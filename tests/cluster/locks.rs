@@ -164,6 +164,7 @@ fn a_failed_attempt_has_left_the_queue_when_it_returns() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn owners_survive_a_failover_with_long_timeouts() {
     let keys = json!({
         "tick_ms": 100,

@@ -173,6 +173,7 @@ impl Replicated for Count {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn slow_decoding_of_forwarded_commands_causes_no_election() {
     let keys = json!({ "election_timeout_ms": [1_000, 1_100], "request_timeout_ms": 120_000 });
     let cluster = voters("slow", keys, Count::default);

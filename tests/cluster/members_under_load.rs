@@ -20,6 +20,7 @@ fn voters(count: usize) -> ClusterBuilder {
 /// different members, and each removal removes the leader.
 /// Pitfall: removed-leader-counts-itself.
 #[test]
+#[ignore = "host test: load"]
 fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
     grow_and_shrink(voters(1), false);
 }

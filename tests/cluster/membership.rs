@@ -386,6 +386,7 @@ fn node_of_another_cluster_is_rejected() {
 /// member.
 /// Pitfalls: removed-node-campaigns, non-voter-counted.
 #[test]
+#[ignore = "host test: real time"]
 fn removed_members_are_passive_until_they_are_added_again() {
     for durable in [false, true] {
         let builder = ClusterBuilder::voters(3)
@@ -477,6 +478,7 @@ fn removed_member_logs_a_warning() {
 /// added.
 /// Pitfalls: voter-lost-its-log, config-changes-members.
 #[test]
+#[ignore = "host test: real time"]
 fn removed_member_without_its_log_waits_until_it_is_added() {
     let keys = long_timeouts(json!({"request_timeout_ms": 1_500}));
     let mut cluster = ClusterBuilder::voters(3).keys(keys).start();

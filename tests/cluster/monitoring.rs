@@ -262,6 +262,7 @@ fn a_follower_is_ready_between_the_heartbeats_of_a_slower_leader() -> Result<(),
 /// Found by a review: the node reported "catching up: 0 entries to apply", and then "no quorum".
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "host test: root"]
 fn the_only_voter_is_stuck_while_its_disk_is_full() -> Result<(), BoxError> {
     use crate::common::{skipped::skipped, small_disk::SmallDisk, temp_dir::TempDir};
 

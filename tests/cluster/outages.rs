@@ -471,6 +471,7 @@ impl Outage {
 
 /// Each outage changes the health and a metric in time, and all nodes are ready when it is over.
 #[test]
+#[ignore = "host test: root"]
 fn outages_are_visible_within_ten_seconds() {
     #[cfg_attr(not(target_os = "linux"), expect(unused_mut))]
     let mut outages: Vec<&Outage> = OUTAGES.iter().collect();

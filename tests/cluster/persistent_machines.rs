@@ -180,6 +180,7 @@ fn wait_for_failure(node: &RaftNode) -> String {
 /// Only a new member needs a snapshot. A node whose state machine has lost its state stops and
 /// reports the reason.
 #[test]
+#[ignore = "host test: load"]
 fn state_machines_that_store_their_state_need_no_snapshots() {
     let mut lists = Lists::start(20);
     lists.commit(0, 200);
@@ -214,6 +215,7 @@ fn state_machines_that_store_their_state_need_no_snapshots() {
 
 /// The leader blocks commands in the meantime, but the next leader would have to start again.
 #[test]
+#[ignore = "host test: real time"]
 fn a_leader_does_not_hand_over_during_a_slow_snapshot_for_a_member() {
     captured_log();
     let mut lists = Lists::start(20);

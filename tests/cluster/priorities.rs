@@ -51,6 +51,7 @@ fn the_highest_priority_takes_over_and_no_request_fails() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_leader_that_stops_prefers_the_higher_priority() {
     let keys = json!({"heartbeat_ms": 100, "election_timeout_ms": [2_000, 4_000]});
     let cluster = voters(&[1, 1, 1, 7, 1]).keys(keys).start();

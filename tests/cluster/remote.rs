@@ -84,6 +84,7 @@ fn a_remote_client_gets_the_same_errors_as_a_local_one() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn commands_are_applied_once_and_in_order_while_the_leaders_stop() {
     let mut cluster = sequences(json!({"secret": SECRET, "request_timeout_ms": 60_000}));
     let client = Client::<Sequence>::remote(&connect(&cluster));
@@ -124,6 +125,7 @@ fn commands_stay_in_order_although_datagrams_are_lost() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_client_that_stops_reading_delays_neither_commits_nor_stop() {
     let cluster = ClusterBuilder::voters(1).relay(1).start();
     let (proxy, remote) = behind_proxy(&cluster);

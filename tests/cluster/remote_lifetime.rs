@@ -42,6 +42,7 @@ fn close_reports_the_commands_that_were_never_sent() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn close_reports_the_commands_whose_replies_are_missing() {
     let (cluster, proxy, remote) = connect();
     remote.client_request("first").unwrap().wait().unwrap();

@@ -35,6 +35,7 @@ fn assert_keeps_its_lock(transfer: impl FnOnce(&Map<String>, &String)) {
 
 /// The values take 8 s, and the lease is 5 s.
 #[test]
+#[ignore = "host test: real time"]
 fn renewals_overtake_the_large_commands_of_their_client() {
     assert_keeps_its_lock(|map, value| {
         let puts = Vec::from_iter((0..40).map(|_| map.put("key", value)));
@@ -44,6 +45,7 @@ fn renewals_overtake_the_large_commands_of_their_client() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn renewals_overtake_the_large_replies_for_their_client() {
     assert_keeps_its_lock(|map, value| {
         for get in Vec::from_iter((0..30).map(|_| map.get("key"))) {
@@ -61,6 +63,7 @@ fn narrow() -> (Cluster, Proxy, SharedClient, String) {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_lease_lasts_while_its_release_waits_behind_large_commands() {
     let (_cluster, _proxy, owner, value) = narrow();
     owner.queue("jobs").push(&1).wait().unwrap();
@@ -108,6 +111,7 @@ fn a_client_works_through_a_learner_if_it_reaches_no_voter() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn the_error_of_a_backup_names_the_leader_that_the_client_cannot_reach() {
     // A busy machine must not change the leader.
     let keys = json!({"election_timeout_ms": [800, 1_000]});

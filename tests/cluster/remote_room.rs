@@ -29,6 +29,7 @@ fn watch(cluster: &Cluster, client: &Client<Count, Remote>, count: u64) -> Vec<P
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn dropped_watches_end_at_the_node_and_leave_room_for_commands_and_watches() {
     let (cluster, client) = connect();
     drop(watch(&cluster, &client, u64::MAX));
@@ -38,6 +39,7 @@ fn dropped_watches_end_at_the_node_and_leave_room_for_commands_and_watches() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn waiting_watches_block_neither_commands_nor_queries() {
     let (cluster, client) = connect();
     let watches = watch(&cluster, &client, 2);
@@ -48,6 +50,7 @@ fn waiting_watches_block_neither_commands_nor_queries() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn commands_without_ids_do_not_displace_the_id_of_a_user() {
     let (_cluster, client) = connect();
     assert_eq!(client.command_once("order-17", ()).wait(), Ok(1));

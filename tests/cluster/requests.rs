@@ -98,6 +98,7 @@ fn pending_wakes_the_last_task_that_polled_it() {
 /// Each accepted request is rejected at its deadline, and then the node accepts new ones.
 /// Pitfalls: request-without-result, unbounded-log.
 #[test]
+#[ignore = "host test: load"]
 fn requests_above_the_limit_fail_with_busy() {
     const LIMIT: usize = 65_536;
     let keys = json!({"request_timeout_ms": 8_000});

@@ -127,6 +127,7 @@ fn nodes_with_and_without_a_secret_ignore_each_other() {
 /// Frames that the tests create are accepted if their authentication tag is valid. A valid hello is
 /// answered immediately, to the address that the config contains for this name.
 #[test]
+#[ignore = "host test: real time"]
 fn hello_is_answered_only_with_a_valid_authentication_tag() {
     let other = UdpSocket::bind(common::address()).expect("a free address");
     other.set_nonblocking(true).expect("a non-blocking socket");

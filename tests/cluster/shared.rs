@@ -165,6 +165,7 @@ fn an_owner_without_a_quorum_loses_its_lock_to_the_first_waiter() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_release_is_repeated_until_it_is_committed() {
     let keys = json!({ "request_timeout_ms": 200, "failure_timeout_ms": 60_000 });
     let machine = |config: Config| config.state_machine(|_| Shared::default());

@@ -52,6 +52,7 @@ fn lines(node: &str, text: &str) -> Vec<String> {
 /// commands were not executed, and the node serves new requests soon after the load ends.
 /// Pitfall: slow-state-machine.
 #[test]
+#[ignore = "host test: real time"]
 fn commands_that_cannot_be_applied_in_time_are_rejected() {
     captured_log();
     let (apply_ms, applied) = (Arc::new(AtomicU64::new(3)), Arc::<AtomicU64>::default());
@@ -103,6 +104,7 @@ fn commands_that_cannot_be_applied_in_time_are_rejected() {
 /// this leader accepts. The client gets all its replies.
 /// Pitfall: hanging-state-machine.
 #[test]
+#[ignore = "host test: real time"]
 fn another_voter_leads_if_the_state_machine_of_the_leader_hangs() {
     captured_log();
     let locks: Arc<[Mutex<()>; 3]> = Arc::default();
@@ -129,6 +131,7 @@ fn another_voter_leads_if_the_state_machine_of_the_leader_hangs() {
 /// of `apply`. After a restart, each committed entry is applied exactly once.
 /// Pitfall: stop-waits-for-backlog.
 #[test]
+#[ignore = "host test: real time"]
 fn stop_waits_only_for_the_current_call_of_apply() {
     const SENT: u64 = 2_000;
     let (apply_ms, applied) = (Arc::new(AtomicU64::new(0)), Arc::<AtomicU64>::default());
@@ -168,6 +171,7 @@ fn stop_waits_only_for_the_current_call_of_apply() {
 /// Queries are answered one by one. `stop` waits for the current query, but not for those after it.
 /// Pitfall: stop-waits-for-backlog.
 #[test]
+#[ignore = "host test: real time"]
 fn stop_waits_only_for_the_current_query() {
     const SENT: u64 = 2_000;
     let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
@@ -231,6 +235,7 @@ fn a_late_query_names_the_busy_state_machine() {
 
 /// A node that stops waits for the current `apply`. Requests that arrive in the meantime do not.
 #[test]
+#[ignore = "host test: real time"]
 fn requests_do_not_wait_until_a_node_has_stopped() {
     let cluster = ClusterBuilder::voters(1)
         .configure(|config| {
@@ -365,6 +370,7 @@ fn error_after_a_panic_in_apply_contains_the_entry() {
 
 /// Found by a review: all waiting queries became one job, which continued after their deadlines.
 #[test]
+#[ignore = "host test: real time"]
 fn slow_queries_do_not_block_commands() {
     let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
     ask(&node, json!("before"));
@@ -378,6 +384,7 @@ fn slow_queries_do_not_block_commands() {
 
 /// The oldest waiting query is always about to expire. It must not take the time of the others.
 #[test]
+#[ignore = "host test: real time"]
 fn queries_are_answered_while_too_many_of_them_arrive() {
     let node = start_node(&single_node_config().state_machine(|_| Tally::default()), "single");
     let client = Client::<Tally>::new(&node).within(ms(1_000));

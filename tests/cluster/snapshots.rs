@@ -285,6 +285,7 @@ fn node_stops_if_its_snapshot_cannot_be_restored() {
 /// do not change.
 /// Pitfall: callback-disturbs-node.
 #[test]
+#[ignore = "host test: real time"]
 fn slow_state_machine_does_not_delay_heartbeats() {
     for (durable, slow_apply) in [(true, true), (true, false), (false, false)] {
         let call_log = CallLog::default();
@@ -565,6 +566,7 @@ fn files_ending(cluster: &Cluster, node_index: usize, end: &str) -> Vec<String> 
 /// The leader restarts while it sends a large snapshot, and another node takes over. The new member
 /// gets the snapshot of that node, and deletes the incomplete one.
 #[test]
+#[ignore = "host test: real time"]
 fn transfer_of_a_snapshot_starts_over_with_another_leader() {
     let keys = json!({
         "snapshot_every_bytes": 100_000, "snapshot_every": 10,

@@ -438,6 +438,7 @@ fn two_hundred_threads_can_send_requests() {
 /// An idle cluster sends little more than heartbeats and their replies, and uses little CPU time. A
 /// node that waits for the others does not spin, and a node that is not started does nothing.
 #[test]
+#[ignore = "host test: real time"]
 fn idle_nodes_use_few_resources() {
     let cluster = ClusterBuilder::voters(3).named("resting").relay(20).start();
     cluster.commit_everywhere(0, json!("before"));

@@ -79,6 +79,7 @@ impl Replicated for SlowTicks {
 /// Found by a review: the leader appended ticks faster than it applied them. After some seconds, no
 /// request was answered any more.
 #[test]
+#[ignore = "host test: real time"]
 fn slow_ticks_do_not_block_commands() {
     let config = single_node_config().with(json!({"tick_ms": 10})).expect("valid config");
     let node = start_node(&config.state_machine(|_| SlowTicks::default()), "single");

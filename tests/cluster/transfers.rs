@@ -17,6 +17,7 @@ fn transfer(cluster: &Cluster, to: usize) -> Request {
 /// The requested node becomes the leader without waiting for a timeout, regardless of which node
 /// receives the request. With election timeouts of seconds, this takes milliseconds.
 #[test]
+#[ignore = "host test: real time"]
 fn transfer_does_not_wait_for_a_timeout() {
     let keys = json!({"heartbeat_ms": 100, "election_timeout_ms": [4_000, 8_000]});
     let cluster = ClusterBuilder::voters(3).keys(keys).start();
@@ -63,6 +64,7 @@ fn commands_wait_for_the_next_leader() {
 /// A transfer to an unreachable node is aborted within an election timeout, and the leader
 /// continues in its term.
 #[test]
+#[ignore = "host test: real time"]
 fn leader_continues_after_a_failed_transfer() {
     let keys = json!({"heartbeat_ms": 100, "election_timeout_ms": [2_000, 2_500]});
     let cluster = ClusterBuilder::voters(3).keys(keys).relay(41).start();
@@ -154,6 +156,7 @@ fn transfer_to_a_node_that_cannot_lead_is_rejected() {
 /// Pitfall stop-costs-election: the other nodes do not wait for an election timeout, which is 2 to
 /// 4 s here.
 #[test]
+#[ignore = "host test: real time"]
 fn commits_continue_while_the_leader_is_stopped() {
     let keys = json!({"heartbeat_ms": 100, "election_timeout_ms": [2_000, 4_000]});
     let cluster = ClusterBuilder::voters(3).keys(keys).start();

@@ -532,6 +532,7 @@ fn a_persist_that_does_not_store_its_index_loses_nothing() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn queries_without_a_client_are_discarded() {
     struct Slow(Arc<AtomicU64>);
     impl StateMachine for Slow {

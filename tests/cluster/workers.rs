@@ -498,6 +498,7 @@ fn snapshot_len(cluster: &Cluster, node_index: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn replacing_1000_workers_leaves_members_and_snapshots_bounded() {
     let keys = json!({"heartbeat_ms": 5, "remove_after_ms": 100, "snapshot_every": 50});
     let cluster = accepting(keys).durable().start();
@@ -564,6 +565,7 @@ fn a_named_cluster_whose_files_name_one_voter_reports_a_split() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn workers_remove_themselves_at_the_same_time() {
     let cluster = accepting(json!({"request_timeout_ms": 30_000})).start();
     let names = ["w0", "w1", "w2", "w3"];

@@ -74,9 +74,16 @@ pub fn has_passed_in_namespace(setup: &str) -> bool {
     true
 }
 
+/// Returns the arguments with which this program runs only the current test, even if it is ignored.
+pub fn current_test_arguments() -> [String; 4] {
+    let thread = std::thread::current();
+    ["--exact", thread.name().expect("a test"), "--include-ignored", "--nocapture"]
+        .map(String::from)
+}
+
 /// Runs the current test with this command, and requires that it passes.
 fn pass(mut command: Command) {
-    command.args(["--exact", std::thread::current().name().expect("a test"), "--nocapture"]);
+    command.args(current_test_arguments());
     let output = command.env(OWN_PROCESS, "1").output().expect("this program runs again");
     let [result, log] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     println!("{result}{log}");

@@ -3,12 +3,12 @@
 /// Runs each test twice: in a cluster without a secret, and in one with a secret.
 #[allow(unused_macros)]
 macro_rules! with_and_without_secret {
-    ($($name:ident),* $(,)?) => {
+    ($($(#[$attribute:meta])* $name:ident),* $(,)?) => {
         mod without_secret {
-            $(#[test] fn $name() { super::$name(false) })*
+            $(#[test] $(#[$attribute])* fn $name() { super::$name(false) })*
         }
         mod with_secret {
-            $(#[test] fn $name() { super::$name(true) })*
+            $(#[test] $(#[$attribute])* fn $name() { super::$name(true) })*
         }
     };
 }

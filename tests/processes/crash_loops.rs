@@ -12,12 +12,14 @@ use crate::common::temp_dir::disk_usage;
 
 /// A single node. Each start writes a new term, a vote and an entry.
 #[test]
+#[ignore = "host test: real time"]
 fn single_node_does_not_accumulate_files_after_crashes() {
     crash_loop(2, 1);
 }
 
 /// One node of three. The other nodes keep running, so the restarted node has little to write.
 #[test]
+#[ignore = "host test: real time"]
 fn follower_does_not_accumulate_files_after_crashes() {
     crash_loop(3, 3);
 }

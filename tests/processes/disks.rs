@@ -33,6 +33,7 @@ fn run(cluster: &Cluster, name: &str, mut command: Command) -> Output {
 /// The disk of a running node is full. The node logs one warning, and the others continue. When
 /// there is space again, the same process continues. Pitfall: temporary-shortage.
 #[test]
+#[ignore = "host test: root"]
 fn node_with_a_full_disk_continues_when_there_is_space() {
     let cluster = Cluster::new(json!({})).durable();
     // Enough space for the short segments, but not for one of the full length.
@@ -95,6 +96,7 @@ fn node_with_a_full_disk_continues_when_there_is_space() {
 /// and can be started later. Further starts continue the segment, so they need no space.
 /// Pitfall: full-disk.
 #[test]
+#[ignore = "host test: root"]
 fn only_the_first_start_needs_disk_space() {
     let cluster = Cluster::new(json!({})).durable();
     let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB) {
@@ -122,6 +124,7 @@ fn only_the_first_start_needs_disk_space() {
 /// After a crash during a write, a node needs space for a new segment. If there is none, it does not
 /// start, and reports the reason. The attempt does not damage its data. Pitfall: full-disk.
 #[test]
+#[ignore = "host test: root"]
 fn node_starts_again_after_disk_space_is_freed() {
     let cluster = Cluster::new(json!({})).durable();
     let disk = match SmallDisk::new(&cluster.folder("node2"), SEGMENT_MB) {
@@ -155,6 +158,7 @@ fn node_starts_again_after_disk_space_is_freed() {
 /// log next to the obsolete one. The node reports this, answers requests with the reason, and
 /// continues when there is space. Pitfalls: full-disk, temporary-shortage.
 #[test]
+#[ignore = "host test: root"]
 fn node_waits_for_space_to_replace_its_log() {
     let cluster = Cluster::new(json!({})).durable();
     let folder = cluster.folder("node2");
@@ -222,6 +226,7 @@ fn node_without_file_descriptors_retries() {
 /// majority. The leader reports the problem and steps down. After its disk resumes, it receives the
 /// missing entries.
 #[test]
+#[ignore = "host test: root"]
 fn leader_steps_down_if_its_disk_hangs() {
     let cluster = Cluster::new(json!({})).durable();
     let disk = match SmallDisk::suspendable(&cluster.folder("node2"), SEGMENT_MB * 4) {

@@ -267,7 +267,10 @@ fn faulty_member_uses_limited_resources(sealed: bool) {
 }
 
 with_and_without_secret!(
+    #[ignore = "host test: load"]
     garbage_uses_limited_resources,
+    #[ignore = "host test: load"]
     first_fragments_use_limited_resources,
+    #[ignore = "host test: load"]
     faulty_member_uses_limited_resources
 );

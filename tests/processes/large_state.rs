@@ -111,6 +111,7 @@ fn a_node() {
 }
 
 #[test]
+#[ignore = "host test: memory"]
 fn a_large_state_fits_into_a_small_cgroup() {
     let (Some(first), Some(second)) = (Cgroup::new("a"), Cgroup::new("b")) else {
         return skipped::skipped("memory cgroups cannot be created");

@@ -77,6 +77,7 @@ fn processor_share(node: &Node) -> f64 {
 }
 
 #[test]
+#[ignore = "host test: memory"]
 fn the_limits_hold_with_64_clients_one_of_which_stops_reading() {
     check_limits(64);
 }

@@ -78,6 +78,7 @@ fn compare(few: u64, many: u64) {
 }
 
 #[test]
+#[ignore = "host test: memory"]
 fn memory_does_not_grow_after_a_hundred_thousand_values() {
     compare(100_000, if cfg!(debug_assertions) { 300_000 } else { 1_000_000 });
 }

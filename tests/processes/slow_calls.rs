@@ -4,6 +4,7 @@ use std::{env, fs, thread};
 
 use kontiki::{MetricValue, RaftNode};
 
+use crate::common::program::current_test_arguments;
 use crate::common::temp_dir::TempDir;
 use crate::common::{ClusterBuilder, ask, ms, until};
 use crate::system_calls::strace;
@@ -21,7 +22,7 @@ fn run_with_fault(fault: &str) -> Option<String> {
     let output = strace(fault)?
         .arg("--output")
         .args([&trace, &env::current_exe().expect("the path of this program")])
-        .args(["--exact", thread::current().name().expect("a test"), "--nocapture"])
+        .args(current_test_arguments())
         .env(SLOW_CALLS, "1")
         .output()
         .expect("strace is installed");
@@ -54,6 +55,7 @@ fn commit_pair(node: &RaftNode) -> bool {
 
 /// Without a wait, the first command of each pair would start a sync alone.
 #[test]
+#[ignore = "host test: real time"]
 fn commands_in_quick_succession_share_a_sync() {
     if env::var_os(SLOW_CALLS).is_none() {
         run_with_fault("fsync,fdatasync:retval=0:delay_enter=50ms");
@@ -72,6 +74,7 @@ fn commands_in_quick_succession_share_a_sync() {
 /// The threads of the log and of the state machine yielded after each command. On a busy host, each
 /// yield took a time slice.
 #[test]
+#[ignore = "host test: real time"]
 fn threads_rarely_yield_if_this_takes_long() {
     const COMMANDS: usize = 200;
     if env::var_os(SLOW_CALLS).is_none() {
@@ -87,6 +90,7 @@ fn threads_rarely_yield_if_this_takes_long() {
 /// The event loop and the client tried to yield again after a few dozen commands. On a busy host,
 /// this took half of their time.
 #[test]
+#[ignore = "host test: real time"]
 fn a_high_rate_of_commands_does_not_cause_many_long_yields() {
     const COMMANDS: usize = 10_000;
     if env::var_os(SLOW_CALLS).is_none() {

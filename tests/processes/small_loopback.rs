@@ -8,6 +8,7 @@ use crate::common::program::has_passed_in_namespace;
 
 /// If the node ignored the errors, it would repeat the datagrams until its probes found the limit.
 #[test]
+#[ignore = "host test: root"]
 fn datagrams_become_shorter_as_soon_as_the_system_rejects_them() {
     if has_passed_in_namespace("ip link set lo up mtu 1500") {
         return;

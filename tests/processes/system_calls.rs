@@ -201,6 +201,7 @@ fn node_starts_if_only_files_can_be_locked() {
 
 /// The first write needs three syncs. Together they take longer than the timeout of one second.
 #[test]
+#[ignore = "host test: real time"]
 fn disk_is_not_stalled_while_its_syncs_complete() {
     let keys = json!({"heartbeat_ms": 20, "election_timeout_ms": [100, 200]});
     // The real syncs are skipped, so that their duration does not matter.

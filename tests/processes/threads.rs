@@ -51,6 +51,7 @@ fn a_node_without_threads() -> Result<(), BoxError> {
 
 /// Pitfall: temporary-shortage.
 #[test]
+#[ignore = "host test: memory"]
 fn node_can_be_started_after_a_shortage_of_threads() {
     let folder = TempDir::new();
     let data_dir = folder.path().join("data");
@@ -85,6 +86,7 @@ fn a_snapshot_without_threads() -> Result<(), BoxError> {
 
 /// Pitfall: temporary-shortage.
 #[test]
+#[ignore = "host test: memory"]
 fn node_creates_snapshots_during_a_shortage_of_threads() {
     let mut command = single_test(module_path!(), "a_snapshot_without_threads");
     let output = command.env(CREATES_SNAPSHOT, "1").output().expect("this program runs again");

@@ -403,6 +403,7 @@ mod tests {
     /// Programs are developed with debug builds. If encryption were slow in them, a value of 1 MB would
     /// delay all heartbeats, and cost the leader its role.
     #[test]
+    #[ignore = "host test: real time"]
     fn encryption_is_fast_without_optimization() {
         let (mut a, mut b) = (seal_of(instance(1), &[FIRST]), seal_of(instance(2), &[FIRST]));
         let part = vec![7; 1_300];
