@@ -1,4 +1,4 @@
-"""The calls of the structures that need feature level 3."""
+"""Transactions, held keys, jobs that are set aside, and the owners of locks."""
 
 import asyncio
 import os
@@ -141,8 +141,8 @@ def test_a_class_and_the_structures_share_a_node_and_its_snapshots(tmp_path):
 
 
 def test_a_node_and_a_remote_client_report_the_feature_level():
-    config = Config.local(["a"]).replace(max_feature_level=3)
+    config = Config.local(["a"]).replace(max_feature_level=4)
     with RaftNode(config, "a", Shared) as node, Remote(config) as remote:
         remote.client_request(Request.compare_states().urgent()).wait()
-        assert node.check_committed_entry().feature_level == 3
-        eventually(lambda: remote.feature_level == 3)
+        assert node.check_committed_entry().feature_level == 4
+        eventually(lambda: remote.feature_level == 4)

@@ -97,9 +97,9 @@ pub trait Replicated: Restorable + Send + 'static {
     /// none.
     ///
     /// A command that fails the check counts as one that [cannot be
-    /// decoded](crate::guide::state_machines#commands-that-cannot-be-decoded). Below [feature level
-    /// 3](crate::guide::operations#upgrades), such a command still reaches `apply` if it is in the
-    /// log, because older nodes apply it, too.
+    /// decoded](crate::guide::state_machines#commands-that-cannot-be-decoded). An entry from below
+    /// [feature level 3](crate::guide::operations#upgrades) still reaches `apply`, as it did the
+    /// first time.
     ///
     /// The check runs in any thread, also in the main thread of the node. It must be fast, and must
     /// not depend on the state. This function is called for each command, so return a clone.
@@ -114,9 +114,8 @@ pub trait Replicated: Restorable + Send + 'static {
     /// [`Invalid`](crate::RequestError::Invalid), and reaches no log. The node first confirms that
     /// its level is current. This takes up to about two heartbeats, and its later commands wait.
     ///
-    /// This suits commands that come with a version of this library, such as those of
-    /// [`shared`](crate::shared). Like the [validator](Replicated::command_validator), this function
-    /// runs in any thread.
+    /// This suits commands that come with a version of this library. Like the
+    /// [validator](Replicated::command_validator), this function runs in any thread.
     fn feature_level_of(command: &Self::Command) -> u32
     where
         Self: Sized,

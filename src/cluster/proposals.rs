@@ -19,7 +19,7 @@
 //! would not be final, because another leader may accept a copy.
 //!
 //! A command without a position is never refused, because the refusal could overtake earlier
-//! commands, and end them. A follower of the previous release sends these until the level has risen.
+//! commands, and end them. Only the logs of feature level 1 contain such commands.
 //!
 //! # The backlog
 //!

@@ -54,9 +54,7 @@ impl Standing {
         fresh_at: Option<Time>,
         now: Time,
     ) -> Time {
-        // Without confirmations, a member that hears the leader soon receives its own verdict.
-        let heard_at = cx.raft.quorum_at(now).filter(|_| !has_confirmations(cx));
-        let up_at = self.confirmed_at(cx, token, now).max(fresh_at).max(heard_at);
+        let up_at = self.confirmed_at(cx, token, now).max(fresh_at);
         let of_leader_us = self.timeout_us.filter(|_| !cx.raft.leads());
         let timeout_us = of_leader_us.or(cx.config.failure_timeout_us).unwrap_or(u64::MAX);
         up_at.map_or(Time(0), |at| at.plus(timeout_us))
@@ -134,9 +132,5 @@ impl Standing {
 /// Returns until when a majority has followed this node, if it leads and can confirm members.
 fn followed_until(cx: &Context, now: Time) -> Option<Time> {
     let is_settled = cx.raft.commit_index() >= cx.raft.leader_state()?.term_start();
-    cx.raft.quorum_at(now).filter(|_| is_settled && has_confirmations(cx))
-}
-
-fn has_confirmations(cx: &Context) -> bool {
-    cx.committed_versions().is_some_and(|it| it.has_confirmations())
+    cx.raft.quorum_at(now).filter(|_| is_settled)
 }

@@ -16,7 +16,7 @@ use crate::storage::{self, OsFiles, StorageError, Wal};
 use crate::threads::program_log::{self, Fields};
 use crate::types::ids::NodeId;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::{FEATURE_LEVEL, level_limit};
+use crate::types::membership::versions::FEATURE_LEVEL;
 
 use super::os_random::random_nonzero;
 
@@ -63,7 +63,7 @@ fn open_dir(
     let address = &settings.node(name)?.address;
     let restore = Restore {
         unix_time_us: super::clock::unix_time_us(),
-        feature_level: level_limit(settings.max_feature_level).min(FEATURE_LEVEL),
+        feature_level: settings.max_feature_level.unwrap_or(u32::MAX).min(FEATURE_LEVEL),
     };
     if detach::renew_ids(&files, name, address, [random_nonzero()?, random_nonzero()?], restore)? {
         let text = format_args!("created a new cluster from the export in {}", dir.display());

@@ -161,7 +161,7 @@ impl SharedClient {
     }
 
     /// Returns a way to take part in the work with this name, which has `count` parts. Call it once in
-    /// each process, with the same count of at most [`MAX_SHARDS`](super::MAX_SHARDS). Needs feature level 4.
+    /// each process, with the same count of at most [`MAX_SHARDS`](super::MAX_SHARDS).
     pub fn shards(&self, name: impl Into<String>, count: u32) -> Shards {
         Shards::new(self.0.clone(), name.into().into(), count)
     }

@@ -18,7 +18,6 @@ use crate::{Client, Config, PendingReply, RaftNode, Remote, RequestError, monoto
 use super::claimant::{Facts, Limits, ROUND, Request, Standing};
 use super::error::Error;
 use super::format::{Action, Command, Effect, Outcome, Query, Reply, Text};
-use super::legacy::{self, Level};
 use super::operation::Operation;
 use super::reply::{self, invalid_reply, millis};
 use super::state::Shared;
@@ -59,7 +58,6 @@ pub(super) struct Connection {
     pub timeout: Option<Duration>,
     /// Number of calls that wait.
     waits: Arc<AtomicUsize>,
-    member_level: Arc<legacy::MemberLevel>,
     min_request_time: Duration,
     /// The limits of claims without a lease.
     pub member_limits: Limits,
@@ -88,7 +86,6 @@ impl Connection {
             endpoint,
             timeout: None,
             waits: Arc::default(),
-            member_level: Arc::default(),
             min_request_time: MIN_REQUEST_TIME.max(election_time * 3),
             member_limits: Limits::of_member(election_time, config.failure_detection_time()),
         }
@@ -113,7 +110,6 @@ impl Connection {
         Facts {
             standing: standing
                 .map(|(fencing_token, confirmed_at)| Standing { fencing_token, confirmed_at }),
-            level: Level::of(self.feature_level()),
             cluster_changes: self.cluster_changes(),
             unix_us: unix_time_us(),
             // This comes last, so that it includes a suspension of the process.
@@ -161,21 +157,13 @@ impl Connection {
         self.as_remote().map_or(0, Remote::cluster_changes)
     }
 
-    /// Returns a level that the cluster has reached, or 0 if none is known. It may have a higher one.
-    fn feature_level(&self) -> u32 {
-        match &self.endpoint {
-            Endpoint::Member(client) => self.member_level.of(client.node()),
-            Endpoint::Remote(client) => client.cluster().feature_level(),
-        }
-    }
-
     pub fn within(&self, timeout: Option<Duration>) -> Connection {
         Connection { timeout, ..self.clone() }
     }
 
     /// Sends a command once. If it could not be created, the reply has already failed.
     pub fn send(&self, tracking: Tracking, action: Result<Action, String>) -> PendingReply<Reply> {
-        let command = action.map(|action| Command::at(self.feature_level(), action));
+        let command = action.map(Command::from);
         with_client!(self, client => client.command_as(tracking, command))
     }
 
@@ -250,7 +238,7 @@ impl Connection {
     }
 
     async fn read_output(&self, query: &Query, may_wait: bool) -> Result<Output, Error> {
-        let request = query.request_at(self.feature_level(), may_wait);
+        let request = query.request(may_wait);
         let answer = with_client!(self, client => client.read_output(request)).await?;
         answer.ok_or_else(|| reply::other_type("it is nested too deeply"))
     }

@@ -44,7 +44,7 @@ impl Lock {
 
     /// Returns a handle whose lock stays taken for this much cluster time, even if its owner releases it
     /// earlier or fails. So a job that several hosts start at about the same time runs once. A
-    /// [break](Lock::break_lock) ends this time. It has no effect below feature level 4.
+    /// [break](Lock::break_lock) ends this time.
     pub fn at_least(&self, time: Duration) -> Lock {
         Lock { at_least_ms: millis(time), ..self.clone() }
     }

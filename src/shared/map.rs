@@ -74,7 +74,7 @@ impl<V> Map<V> {
     }
 
     /// Returns the rest of a key's time to live, or `None` if it has none or is missing. The time can be up
-    /// to a second too long. Needs feature level 4.
+    /// to a second too long.
     pub fn time_left(&self, key: &str) -> Operation<Option<Duration>> {
         let (connection, map, key) =
             (self.claimer.connection.clone(), self.name.clone(), key.into());
@@ -85,7 +85,7 @@ impl<V> Map<V> {
     }
 
     /// Lets a key expire after this time from now. It keeps its version, so no watcher is woken. Returns
-    /// whether the key exists. A held key still does not expire. Needs feature level 4.
+    /// whether the key exists. A held key still does not expire.
     pub fn renew(&self, key: &str, ttl: Duration) -> Operation<bool> {
         let expire =
             Action::Expire { map: self.name.clone(), key: key.into(), ttl_ms: millis(ttl) };
@@ -183,7 +183,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         wait_for("hold", &self.name, self.claim(key, value, HoldMode::Replace))
     }
 
-    /// Like [`hold`](Map::hold), but returns `None` if the key exists. Needs feature level 4.
+    /// Like [`hold`](Map::hold), but returns `None` if the key exists.
     pub fn try_hold(&self, key: &str, value: &V) -> Operation<Option<HeldKey>> {
         let held = self.claim(key, value, HoldMode::IfAbsent);
         wait_for("try_hold", &self.name, async move {
@@ -240,7 +240,7 @@ impl<V> Prefix<V> {
         (self.map.name.clone(), self.prefix.clone())
     }
 
-    /// Removes all these keys in one command, and returns their number. Needs feature level 4.
+    /// Removes all these keys in one command, and returns their number.
     pub fn remove_all(&self) -> Operation<usize> {
         let ((map, prefix), claimer) = (self.parts(), &self.map.claimer);
         claimer.forget_prefix(&map, &prefix);

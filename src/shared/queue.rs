@@ -81,7 +81,6 @@ impl<J> Queue<J> {
 
     /// Returns a handle whose jobs wait for these times after their first, second and further attempts. The
     /// last one repeats, and an empty list means no delays. By default, they are 0, 5, 30, 150 and 300 s.
-    /// It has no effect below feature level 4.
     pub fn delays(&self, delays: impl IntoIterator<Item = Duration>) -> Queue<J> {
         let mut delays_ms = Vec::from_iter(delays.into_iter().take(MAX_DELAYS + 1).map(millis));
         delays_ms.resize(delays_ms.len().max(1), 0);
@@ -89,7 +88,7 @@ impl<J> Queue<J> {
     }
 
     /// Returns a page of up to 1,000 jobs whose ids are above `after`, by id. Start with 0, and continue with
-    /// the last id until a page is empty. Needs feature level 4.
+    /// the last id until a page is empty.
     pub fn jobs(&self, state: JobState, after: u64) -> Operation<Vec<ListedJob>> {
         let Queue { claimer, name: queue, .. } = self.clone();
         Operation::start(async move {
@@ -98,7 +97,7 @@ impl<J> Queue<J> {
     }
 
     /// Removes a job in any state. Its worker loses it, but may have done it already. Returns `false` if the
-    /// queue has no such job. Needs feature level 4.
+    /// queue has no such job.
     pub fn cancel(&self, id: u64) -> Operation<bool> {
         let cancel = Action::Cancel { queue: self.name.clone(), id: Some(id) };
         self.claimer.connection.write(&writes::CANCEL, Ok(cancel), |count: usize| count > 0)
@@ -170,7 +169,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     }
 
     /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
-    /// the job. It returns the id, or 0 until a client has used feature level 4 after an upgrade.
+    /// the job. It returns the id.
     pub fn push_after(&self, delay: Duration, job: &J) -> Operation<u64> {
         let id = |outcome| match outcome {
             Outcome::Committed { mut jobs, .. } => jobs.pop().unwrap_or(0),

@@ -38,10 +38,7 @@ pub(super) fn error_of((reason, text): Refusal) -> Error {
     if reason == refusal::LIMIT {
         return Error::Limit(text);
     }
-    let reason = format!(
-        "the cluster has refused the call ({reason}); upgrade all members, and remove the key \
-         max_feature_level"
-    );
+    let reason = format!("the cluster has refused the call ({reason}); upgrade all members");
     RequestError::Invalid { reason }.into()
 }
 

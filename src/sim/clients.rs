@@ -662,14 +662,7 @@ fn check_id(
         (first.id == request.id.as_deref())
             .then(|| bytes[first.value_range] == *request.json.as_bytes())
     });
-    // An id from a lower feature level has no fingerprint.
-    let has_fingerprint = || {
-        log.iter().any(|(entry, _)| {
-            matches!(&entry.payload, Payload::Internal(InternalEntry::Members(members))
-                if members.versions.features >= 4)
-        })
-    };
-    let holds = is_same.is_some_and(|is_same| is_refused == (!is_same && has_fingerprint()));
+    let holds = is_same.is_some_and(|is_same| is_refused != is_same);
     ensure(&ONE_COMMAND_PER_ID, holds, || {
         let answer = if is_refused { "refused" } else { "answered" };
         format!("{} was {answer} because of entry {index}: {:?}", request.describe(), log.last())

@@ -110,10 +110,7 @@ pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
         append(InternalEntry::Members(Box::new(members.clone())));
     }
     assert!(!members.versions.is_outdated(), "a restore with {:?}", members.versions);
-    let members = members.created_at(restore.unix_time_us);
-    if members.created_us != 0 {
-        append(InternalEntry::Members(Box::new(members)));
-    }
+    append(InternalEntry::Members(Box::new(members.created_at(restore.unix_time_us))));
     append(InternalEntry::Restored(restore.unix_time_us));
 }
 

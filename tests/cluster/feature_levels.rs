@@ -1,7 +1,8 @@
 //! Commands that need a feature level.
 
 use kontiki::{
-    Client, Combined, Entry, Extension, Fatal, PendingReply, Remote, Replicated, RequestError,
+    Client, Combined, Config, Entry, Extension, Fatal, PendingReply, Remote, Replicated,
+    RequestError,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -47,34 +48,38 @@ impl Replicated for Unused {
     }
 }
 
-fn start(level: u32) -> Cluster {
+/// Starts a cluster at feature level 4.
+fn start() -> Cluster {
     let machine = |_: &str| Combined::<Unused, Levels>::new(Unused);
-    let builder = ClusterBuilder::voters(3).durable().keys(json!({ "max_feature_level": level }));
+    let builder = ClusterBuilder::voters(3).durable().keys(json!({ "max_feature_level": 4 }));
     builder.configure(move |config| config.state_machine(machine)).start()
 }
 
 /// Sends five commands without waiting, and returns the replies of those that were not refused.
-fn replies(send: impl Fn(Needs) -> PendingReply<u64>) -> Vec<u64> {
-    let results = [4, 1, 4, 4, 3].map(|level| send(Needs { level })).map(PendingReply::wait);
+fn replies(highest: u32, send: impl Fn(Needs) -> PendingReply<u64>) -> Vec<u64> {
+    let results = [highest, 1, highest, highest, 4]
+        .map(|level| send(Needs { level }))
+        .map(PendingReply::wait);
     Vec::from_iter(results.into_iter().filter_map(|result| match result {
         Ok(count) => Some(count),
         Err(RequestError::Invalid { reason, .. }) => {
-            assert!(reason.contains("level 4, but the cluster has level 3"), "{reason}");
+            assert!(reason.contains("level 5, but the cluster has level 4"), "{reason}");
             None
         }
         Err(error) => panic!("{error}"),
     }))
 }
 
-/// Returns the replies for a new cluster, a new remote client, and a node that has just restarted.
-fn all_replies(level: u32) -> Vec<u64> {
-    let mut cluster = start(level);
-    let first = replies(|command| Client::<Levels>::new(cluster.node(0)).command(command));
+/// Returns the replies for a new cluster, a new remote client, and a node that has just restarted. Three
+/// of the five commands of each need the level `highest`.
+fn all_replies(highest: u32) -> Vec<u64> {
+    let mut cluster = start();
+    let first = replies(highest, |command| Client::<Levels>::new(cluster.node(0)).command(command));
     let remote = Remote::connect(&cluster.configs[0]).expect("a client");
-    let second = replies(|command| Client::<Levels, _>::remote(&remote).command(command));
+    let second = replies(highest, |command| Client::<Levels, _>::remote(&remote).command(command));
     cluster.drop_node(1);
     cluster.restart(1);
-    let third = replies(|command| Client::<Levels>::new(cluster.node(1)).command(command));
+    let third = replies(highest, |command| Client::<Levels>::new(cluster.node(1)).command(command));
     [first, second, third].concat()
 }
 
@@ -85,5 +90,13 @@ fn commands_of_the_current_level_succeed_before_the_node_knows_this_level() {
 
 #[test]
 fn commands_of_a_higher_level_are_refused() {
-    assert_eq!(all_replies(3), Vec::from_iter(1..=6));
+    assert_eq!(all_replies(5), Vec::from_iter(1..=6));
+}
+
+/// The cluster would rise above this limit, and close the way back that the operator wants to keep.
+#[test]
+fn a_limit_below_the_lowest_level_is_refused() {
+    let config = Config::local(["a"]).and_then(|it| it.with(json!({ "max_feature_level": 3 })));
+    let error = config.expect_err("a refusal").to_string();
+    assert!(error.contains("max_feature_level") && error.contains("4 to"), "{error}");
 }

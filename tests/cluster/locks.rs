@@ -138,29 +138,27 @@ fn claims_that_are_lost_in_an_outage_are_released() {
 
 #[test]
 fn a_failed_attempt_has_left_the_queue_when_it_returns() {
-    for level in [3, 4] {
-        let cluster = with_election_timeout(60_000, json!({ "max_feature_level": level }));
-        let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
-        let claim_count = || {
-            let list = member(&cluster, 0).list().wait().unwrap();
-            list.iter().map(|it| it.owner_count + it.waiter_count).sum::<usize>()
-        };
-        // `Debug` shows the revision.
-        let revision =
-            || Client::<Shared>::new(cluster.node(0)).query(|it| format!("{it:?}")).wait().unwrap();
-        let before = revision();
-        let lock = remote(&cluster).lock("lock");
-        for _ in 0..2 {
-            assert!(lock.try_acquire().wait().unwrap().is_none());
-        }
-        assert_eq!(revision(), before, "a refused attempt has received a ticket");
-        let impatient = remote(&cluster).within(ms(100));
-        assert_eq!(impatient.lock("lock").acquire().wait().err(), Some(Error::TimedOut));
-        assert_eq!(claim_count(), 1);
-        drop(impatient.lock("lock").acquire());
-        impatient.within(TIMEOUT).flush().wait().unwrap();
-        assert_eq!((claim_count(), guard.is_held()), (1, true));
+    let cluster = with_election_timeout(60_000, json!({}));
+    let guard = member(&cluster, 1).lock("lock").acquire().wait().unwrap();
+    let claim_count = || {
+        let list = member(&cluster, 0).list().wait().unwrap();
+        list.iter().map(|it| it.owner_count + it.waiter_count).sum::<usize>()
+    };
+    // `Debug` shows the revision.
+    let revision =
+        || Client::<Shared>::new(cluster.node(0)).query(|it| format!("{it:?}")).wait().unwrap();
+    let before = revision();
+    let lock = remote(&cluster).lock("lock");
+    for _ in 0..2 {
+        assert!(lock.try_acquire().wait().unwrap().is_none());
     }
+    assert_eq!(revision(), before, "a refused attempt has received a ticket");
+    let impatient = remote(&cluster).within(ms(100));
+    assert_eq!(impatient.lock("lock").acquire().wait().err(), Some(Error::TimedOut));
+    assert_eq!(claim_count(), 1);
+    drop(impatient.lock("lock").acquire());
+    impatient.within(TIMEOUT).flush().wait().unwrap();
+    assert_eq!((claim_count(), guard.is_held()), (1, true));
 }
 
 #[test]

@@ -69,28 +69,25 @@ fn assert_all_ready_with(cluster: &Cluster, sum: i64) {
 
 #[test]
 fn the_leader_refuses_a_lock_of_a_worker_and_applies_its_other_commands_in_order() {
-    // Nodes of the previous release keep the cluster at level 3.
-    for (prefix, keys) in [("plain", json!({})), ("capped", json!({ "max_feature_level": 3 }))] {
-        let mut cluster = voters(prefix, keys, Sum::default);
-        let worker = start_worker(&cluster, "locker", |it| it.state_machine(|_| sum_with_shared()));
-        let (sum, shared) = (Client::<Sum>::new(&worker), SharedClient::new(&worker));
-        assert_eq!(sum.command(1).wait(), Ok(1));
+    let mut cluster = voters("plain", json!({}), Sum::default);
+    let worker = start_worker(&cluster, "locker", |it| it.state_machine(|_| sum_with_shared()));
+    let (sum, shared) = (Client::<Sum>::new(&worker), SharedClient::new(&worker));
+    assert_eq!(sum.command(1).wait(), Ok(1));
 
-        let error = shared.within(TIMEOUT).lock("db").try_acquire().wait().err();
-        let error = error.expect("a refusal").to_string();
-        assert!(error.contains("cannot decode") && error.contains("another kind"), "{error}");
+    let error = shared.within(TIMEOUT).lock("db").try_acquire().wait().err();
+    let error = error.expect("a refusal").to_string();
+    assert!(error.contains("cannot decode") && error.contains("another kind"), "{error}");
 
-        let counter = SharedClient::new(&worker).counter("refused");
-        let pending = Vec::from_iter((0..50).map(|_| (counter.add(1), sum.command(1))));
-        for ((refused, applied), expected) in pending.into_iter().zip(2..) {
-            assert!(refused.wait().is_err_and(|it| it.to_string().contains("cannot decode")));
-            assert_eq!(applied.wait(), Ok(expected));
-        }
-        wait_for_warning(prefix, "refuses a command of locker");
-        (0..3).for_each(|node| cluster.drop_node(node));
-        (0..3).for_each(|node| cluster.restart(node));
-        assert_all_ready_with(&cluster, 51);
+    let counter = SharedClient::new(&worker).counter("refused");
+    let pending = Vec::from_iter((0..50).map(|_| (counter.add(1), sum.command(1))));
+    for ((refused, applied), expected) in pending.into_iter().zip(2..) {
+        assert!(refused.wait().is_err_and(|it| it.to_string().contains("cannot decode")));
+        assert_eq!(applied.wait(), Ok(expected));
     }
+    wait_for_warning("plain", "refuses a command of locker");
+    (0..3).for_each(|node| cluster.drop_node(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    assert_all_ready_with(&cluster, 51);
 }
 
 #[test]

@@ -209,6 +209,8 @@ fn check_level_3(shared: &SharedClient, part: &str, is_restored: bool) {
 /// Takes the jobs and a lock, and writes a key.
 fn use_shared(node: &RaftNode, sample: &Sample) {
     let shared = SharedClient::new(node).within(TIMEOUT);
+    // After a restore, all locks wait for the longest lease, which can be a day.
+    let shared = if sample.is_restored() { shared.without_lock_delay() } else { shared };
     let finish = |queue: String, expected: &str| {
         let job = shared.queue::<String>(queue).take().wait().expect("a job");
         assert_eq!(*job, expected);

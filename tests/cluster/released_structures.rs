@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{env, fs};
 
+use data_encoding::HEXLOWER;
 use kontiki::shared::{Shared, SharedClient};
 use kontiki::{
     Codec, Config, Entry, Event, Liveness, RaftNode, Remote, Replicated, StateMachine, export,
@@ -38,11 +39,6 @@ fn replay(script: &str) -> (Shared, String) {
             }
             _ => {
                 let command = <Shared as Replicated>::Command::decode(input.as_bytes()).unwrap();
-                // A client renews in format 2 only.
-                if !input.contains(r#"[1,"renew""#) {
-                    let written = serde_json::from_slice::<Value>(&command.encode().unwrap());
-                    assert_eq!(written.unwrap(), input.parse::<Value>().unwrap());
-                }
                 let reply = Replicated::apply(&mut state, command, &Entry::new(1, 1, &()).unwrap());
                 let mut reply: Value =
                     serde_json::from_slice(&reply.unwrap().encode().unwrap()).unwrap();
@@ -174,4 +170,17 @@ fn a_directory_with_format_2_opens() {
     assert_eq!(Vec::from_iter(list), expected);
     let owner = shared.lock("log").owner().wait().unwrap().unwrap();
     assert_eq!((owner.value(), owner.token > 1 << 50), (Ok(Some(4)), true));
+}
+
+/// The client does not know the feature level before its first reply.
+#[test]
+fn the_first_command_of_a_remote_client_has_format_3() {
+    let folder = TempDir::new();
+    let config = config(&folder, json!({}));
+    let _node = start(&config);
+    let remote = Remote::connect(&config).unwrap();
+    SharedClient::remote(&remote).counter("first").add(1).wait().unwrap();
+    let files = describe(&folder.path().join("node0"));
+    let has_format = |it| files.contains(&HEXLOWER.encode(format!("shared\":[{it}").as_bytes()));
+    assert_eq!([1, 2, 3].map(has_format), [false, false, true]);
 }

@@ -10,6 +10,7 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL};
 use crate::common::single::start_node;
 use crate::common::{Cluster, ClusterBuilder, ask};
 
@@ -61,10 +62,11 @@ fn calls(node: &RaftNode) -> Vec<Call> {
     Client::<Calls>::new(node).query(|calls| calls.0.clone()).wait().expect("an answer")
 }
 
-/// Returns a stopped cluster that has committed one command at feature level 3.
+/// Returns a stopped cluster that has committed one command at the feature level of the release.
 fn old_cluster() -> Cluster {
     let machine = |_: &str| Combined::<Calls, LastRestore>::new(Calls::default());
-    let builder = ClusterBuilder::voters(2).durable().keys(json!({ "max_feature_level": 3 }));
+    let builder =
+        ClusterBuilder::voters(2).durable().keys(json!({ "max_feature_level": RELEASE_LEVEL }));
     let mut cluster = builder.configure(move |config| config.state_machine(machine)).start();
     ask(cluster.node(0), json!(null));
     (0..2).for_each(|node| cluster.drop_node(node));
@@ -83,15 +85,16 @@ fn restored_config(cluster: &Cluster, name: &str, level: u32) -> Config {
 fn all_nodes_receive_the_time_of_the_restore_before_the_first_command() {
     let cluster = old_cluster();
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
-    for (name, limit, level) in [("first", 4, 4), ("second", 2, 3)] {
-        let config = restored_config(&cluster, name, limit);
+    for (name, level) in [("first", *HIGHEST_LEVEL), ("second", RELEASE_LEVEL)] {
+        let config = restored_config(&cluster, name, level);
         let before = now();
         let node = start_node(&config, &cluster.names[0]);
         ask(&node, json!(null));
         let time = Client::<LastRestore>::new(&node).query(|last| last.0).wait().expect("answer");
         let time = time.expect("the restore activates the extension");
         assert!((before..now()).contains(&time), "{time:?}");
-        let expected = [Call::Command { level: 3 }, Call::Restore(time), Call::Command { level }];
+        let expected =
+            [Call::Command { level: RELEASE_LEVEL }, Call::Restore(time), Call::Command { level }];
         assert_eq!(calls(&node), expected);
 
         drop(node);
@@ -136,7 +139,7 @@ impl StateMachine for Stored {
 #[test]
 fn a_state_machine_with_its_own_storage_receives_the_restore_once() {
     let (cluster, storage) = (old_cluster(), Arc::default());
-    let config = restored_config(&cluster, "copy", 3);
+    let config = restored_config(&cluster, "copy", RELEASE_LEVEL);
     let config = config.state_machine(move |_| Stored(Arc::clone(&storage)));
     for _ in 0..2 {
         assert_eq!(ask(&start_node(&config, &cluster.names[0]), json!(null)).value, 1);

@@ -123,10 +123,10 @@ impl Extension for Alarm {
 
 #[test]
 fn a_state_machine_requests_ticks_without_tick_ms() {
-    for (voters, level) in [(1, 3), (3, 4)] {
+    for voters in [1, 3] {
         let started = Instant::now();
         let machine = |_: &str| Combined::<Ticks, Alarm>::new(Ticks::default());
-        let cluster = ClusterBuilder::voters(voters).keys(json!({ "max_feature_level": level }));
+        let cluster = ClusterBuilder::voters(voters);
         let cluster = cluster.configure(move |config| config.state_machine(machine)).start();
         let node = (cluster.wait_leader() + 1) % voters;
         assert_eq!(ticks(&cluster, node), []);

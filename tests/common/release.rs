@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use kontiki::{Config, RaftNode, Request};
 
 /// The highest feature level of the release.
-pub const RELEASE_LEVEL: u32 = 3;
+pub const RELEASE_LEVEL: u32 = 4;
 
 /// The highest feature level of this build, at which a new cluster starts.
 pub static HIGHEST_LEVEL: LazyLock<u32> = LazyLock::new(|| {

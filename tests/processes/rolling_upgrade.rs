@@ -164,11 +164,6 @@ fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients() {
 }
 
 #[test]
-fn a_cluster_that_max_feature_level_has_kept_at_level_2_can_be_upgraded() {
-    upgrade_from_level(2);
-}
-
-#[test]
 fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
     let mut upgrade = Upgrade::new(RELEASE_LEVEL, json!({}));
     // The rise of the program version shows that the feature level has had the time to rise.

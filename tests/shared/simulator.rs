@@ -67,9 +67,6 @@ impl<L: Load> Recorder<L> {
             let outcome = match reply {
                 // The command is committed, but the node does not have its reply.
                 Some(Value::Null) => Outcome::Unknown,
-                // A new cluster can start below feature level 3, and the simulator has no check
-                // that holds such commands back.
-                Some(reply) if reply["Err"][0] == "old_level" => Outcome::Refused,
                 Some(reply) => Outcome::Answered(reply),
                 None if result == RequestError::Unknown.to_string() => Outcome::Unknown,
                 None => Outcome::Refused,

@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::api::error::Error;
 use crate::types::encoding::entry::MAX_NAME_BYTES;
 use crate::types::keyring::{self, Keyring};
+use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 
 use super::nodes::{check_directories, check_nodes, is_address, is_comment, name_problem};
@@ -68,7 +69,7 @@ const SNAPSHOT_BYTES_PER_SECOND: RangeInclusive<u64> = 100_000..=1_000_000_000_0
 const SOCKET_BUFFER_BYTES: RangeInclusive<u64> = 200_000..=1_000_000_000;
 const BUSY_POLL_US: RangeInclusive<u64> = 0..=1_000;
 const PROGRAM_VERSION: RangeInclusive<u64> = 0..=u32::MAX as u64;
-const FEATURE_LEVEL: RangeInclusive<u64> = 1..=u32::MAX as u64;
+const FEATURE_LEVEL: RangeInclusive<u64> = MIN_FEATURE_LEVEL as u64..=u32::MAX as u64;
 const DATAGRAM_BYTES: RangeInclusive<u64> = LEAST_BYTES as u64..=LOOPBACK_DATAGRAM as u64;
 const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
 

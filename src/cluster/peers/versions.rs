@@ -5,7 +5,7 @@ use crate::cluster::context::Context;
 use crate::cluster::diagnostics::failure::Failure;
 use crate::types::ids::Time;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::{ClusterVersions, level_limit};
+use crate::types::membership::versions::ClusterVersions;
 
 /// Returns the highest versions that all members support and that the config allows. Returns
 /// `None` if this is not known (`PeerTable::common_versions`).
@@ -16,7 +16,8 @@ pub fn common_versions(cx: &Context, members: &Membership, now: Time) -> Option<
 
 /// Returns the highest versions that this node supports and that its config allows.
 pub fn allowed_versions(cx: &Context) -> ClusterVersions {
-    let limit = level_limit(cx.config.max_feature_level).max(cx.config.versions.features.oldest);
+    let limit =
+        cx.config.max_feature_level.unwrap_or(u32::MAX).max(cx.config.versions.features.oldest);
     let highest = cx.config.versions.highest();
     ClusterVersions { features: highest.features.min(limit), ..highest }
 }

@@ -17,9 +17,6 @@ const WATCHDOG_GRACE: Duration = Duration::from_millis(100);
 pub struct Session {
     pub number: u64,
     pub fencing_token: u64,
-    /// Whether the heartbeats of the leader confirm the claim. This needs a cluster in which a break
-    /// waits for the release.
-    pub has_heartbeats: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -69,7 +66,7 @@ impl Holding {
     pub fn refresh(&mut self, facts: &Facts) {
         let standing = self.session.map(|session| {
             let standing = facts.standing.filter(|it| it.fencing_token == session.fencing_token)?;
-            Some(standing.confirmed_at.filter(|_| session.has_heartbeats))
+            Some(standing.confirmed_at)
         });
         if let Some(Some(Some(confirmed_at))) = standing {
             self.tenure.extend(confirmed_at);
@@ -132,11 +129,11 @@ impl Holding {
 
     /// Returns when it needs a request that confirms it, or that shows the end of an outage.
     pub fn confirm_at(&self) -> Option<Duration> {
-        let has_heartbeats = self.session.is_some_and(|session| session.has_heartbeats);
         match self.release {
             Release::Lingering { until: None } => Some(Duration::ZERO),
             Release::Finished => None,
-            _ => self.tenure.confirm_at().filter(|_| self.is_kept && !has_heartbeats),
+            // The heartbeats of the leader confirm the claims of a session.
+            _ => self.tenure.confirm_at().filter(|_| self.is_kept && self.session.is_none()),
         }
     }
 

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::shared::format::Text;
-use crate::shared::legacy::Level;
 
 use super::tenure::Limits;
 
@@ -30,7 +29,6 @@ pub struct Facts {
     pub now: Duration,
     /// The wall clock in microseconds since 1970. No deadline depends on it.
     pub unix_us: u64,
-    pub level: Level,
     /// `None` unless this is a member that is up.
     pub standing: Option<Standing>,
     /// It changes when a remote client follows a restore. A restored cluster can have an earlier state

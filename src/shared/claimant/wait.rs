@@ -16,7 +16,6 @@ use crate::shared::error::{Error, Loss};
 use crate::shared::format::{
     Action, ClaimId, ClaimState, End, Fate, HoldMode, Holder, Query, Target,
 };
-use crate::shared::legacy::Level;
 use crate::shared::reply::{self, millis};
 use crate::types::encoding::output::Output;
 
@@ -41,8 +40,6 @@ pub struct Context<'a> {
 enum Stage {
     /// The next poll starts a claim.
     Dormant,
-    /// Any answer shows the feature level, which decides about the format of the claim.
-    Greeting,
     Joining,
     /// Starts a claim at `Wait::resume_at`.
     Paused,
@@ -82,7 +79,6 @@ pub struct Wait {
     grant: Option<ClaimState>,
     /// Whether the grant came after the command. The cluster then cannot know that this client runs.
     was_queued: bool,
-    is_greeted: bool,
     resume_at: Option<Duration>,
     poll_due_at: Option<Duration>,
     missed_polls: u32,
@@ -100,7 +96,6 @@ impl Wait {
             claim: None,
             grant: None,
             was_queued: false,
-            is_greeted: false,
             resume_at: None,
             poll_due_at: None,
             missed_polls: 0,
@@ -224,11 +219,6 @@ impl Wait {
         self.leave(cx);
         let member = cx.holdings.member.clone().filter(|_| self.terms.lease.is_none());
         let (holder, session) = match (member, *cx.session, cx.facts.standing) {
-            (None, ..) if cx.facts.level == Level::Unknown && !self.is_greeted => {
-                let any = Query::Counter { name: Default::default() };
-                self.send(Stage::Greeting, Request::Ask(any), cx);
-                return Ok(());
-            }
             (None, ..) => (Holder::Lease { ttl_ms: self.terms.lease.map_or(0, millis) }, None),
             (Some(member), None, _) => {
                 let delay_ms = Some(millis(self.terms.member_limits.total()));
@@ -242,9 +232,7 @@ impl Wait {
             }
             // The member is up after the start of the session, so its failure will end it.
             (Some(name), Some(number), Some(standing)) => {
-                let has_heartbeats = cx.facts.level == Level::Current;
-                let session =
-                    Session { number, fencing_token: standing.fencing_token, has_heartbeats };
+                let session = Session { number, fencing_token: standing.fencing_token };
                 (Holder::Member { name, session: number }, Some(session))
             }
         };
@@ -261,14 +249,14 @@ impl Wait {
     fn advance(&mut self, reply: Result<Output, Error>, cx: &mut Context<'_>) -> Result<(), Error> {
         let has_timed_out = matches!(reply, Err(Error::Request(RequestError::Unavailable { .. })));
         match std::mem::replace(&mut self.stage, Stage::Dormant) {
-            Stage::Greeting => {
-                self.is_greeted = true;
-                // The claim explains any other error better.
-                reply.err().filter(Error::is_outage).map_or_else(|| self.begin(cx), Err)
-            }
             Stage::Joining => {
                 *cx.session = Some(reply::required(reply::of_command(&reply?)?)?);
                 self.begin(cx)
+            }
+            // The command has had no effect. A release would only delay the end of the client.
+            Stage::Claiming if has_timed_out => {
+                self.forget_claim(cx);
+                reply.map(drop)
             }
             Stage::Claiming => self.on_claimed(reply::of_command(&reply?)?, cx),
             Stage::Queued { query, is_asking: false } if has_timed_out => {

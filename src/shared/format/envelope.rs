@@ -22,13 +22,6 @@ pub struct Command {
     pub(in crate::shared) old_format: Option<OldFormat>,
 }
 
-impl Command {
-    /// Returns the command for a cluster with this feature level.
-    pub(in crate::shared) fn at(level: u32, action: Action) -> Command {
-        Command { old_format: legacy::format_at(level, &action), action }
-    }
-}
-
 impl From<Action> for Command {
     fn from(action: Action) -> Command {
         Command { action, old_format: None }
@@ -37,9 +30,6 @@ impl From<Action> for Command {
 
 impl Codec for Command {
     fn encode(&self) -> Result<Vec<u8>, BoxError> {
-        if let Some(bytes) = self.old_format.and_then(|_| legacy::write_command(&self.action)) {
-            return Ok(bytes);
-        }
         let mut bytes = Vec::with_capacity(128);
         bytes.extend(HEADER);
         rmp_serde::encode::write(&mut bytes, &self.action)?;
@@ -67,13 +57,9 @@ impl Query {
         QueryEnvelope { content: (VERSION, self) }
     }
 
-    /// Returns a watch or a linearizable query for a cluster with this feature level.
-    pub fn request_at(&self, level: u32, may_wait: bool) -> Request {
-        fn request(json: &impl Serialize, may_wait: bool) -> Request {
-            if may_wait { Request::watch(json) } else { Request::query(json) }
-        }
-        let old = legacy::query_at(level, self);
-        old.map_or_else(|| request(&self.envelope(), may_wait), |old| request(&old, may_wait))
+    /// Returns a watch or a linearizable query.
+    pub fn request(&self, may_wait: bool) -> Request {
+        if may_wait { Request::watch(&self.envelope()) } else { Request::query(&self.envelope()) }
     }
 
     pub fn decode(json: &Value) -> Result<(Query, Option<OldFormat>), BoxError> {
@@ -131,11 +117,8 @@ pub fn parse_reply<T: DeserializeOwned>(reply: &Output) -> Result<Result<T, Refu
     if let Output::Bytes(bytes) = reply {
         return Ok(rmp_serde::from_slice(bytes)?);
     }
-    match reply.clone().into_value() {
-        // An untyped state machine that wraps `Shared` returns the bytes as numbers.
-        bytes @ Value::Array(_) => Ok(rmp_serde::from_slice(&Vec::<u8>::deserialize(bytes)?)?),
-        json => legacy::read_reply(json),
-    }
+    // An untyped state machine that wraps `Shared` returns the bytes as numbers.
+    Ok(rmp_serde::from_slice(&reply.parse::<Vec<u8>>()?)?)
 }
 
 /// Returns `None` if a watch with this query would wait.

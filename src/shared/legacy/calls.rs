@@ -1,102 +1,13 @@
-//! Converts commands, queries and their results between the old formats and the current types.
+//! Reads commands and queries of the old formats, and writes their results.
 
-use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
-use crate::shared::format::{
-    Action, Answer, Effect, End, Fate, HoldMode, Holder, Query, Refusal, Target,
-};
-use crate::shared::format::{LEVEL, NAME, check_version};
+use crate::shared::format::{Action, Answer, End, Fate, Holder, Query, Refusal, Target};
+use crate::shared::format::{NAME, check_version};
 use crate::types::encoding::output::Output;
 
 use super::OldFormat::{self, One, Two};
-
-/// Returns the format of an action for a cluster with this feature level, unless it is the current one.
-/// The level 0 is unknown.
-pub fn format_at(level: u32, action: &Action) -> Option<OldFormat> {
-    (level < LEVEL).then(|| action_parts(action)).flatten().map(|(format, _)| format)
-}
-
-/// Returns the query for a cluster with this feature level, unless it has the current format.
-pub fn query_at(level: u32, query: &Query) -> Option<Value> {
-    (level < LEVEL).then_some(())?;
-    let parts = match query {
-        // A member answers them itself. A remote client continues without them.
-        Query::Fates { .. } | Query::Revoked { .. } | Query::Vacancy { .. } => return None,
-        Query::Jobs { .. } | Query::TimeLeft { .. } | Query::TimesLeft { .. } => return None,
-        Query::Get { map, key } => (One, json!(["get", [map, key]])),
-        Query::KeyChanges { map, key, after, base } => {
-            (One, json!(["changes", [map, key, after, base]]))
-        }
-        Query::Counter { name } => (One, json!(["counter", [name]])),
-        Query::Length { queue } => (One, json!(["length", [queue]])),
-        Query::Pause => (One, json!(["pause", []])),
-        Query::Changes { .. }
-        | Query::Count { .. }
-        | Query::Owner { .. }
-        | Query::Claim { .. }
-        | Query::Delay { .. }
-        | Query::SetAside { .. }
-        | Query::List { .. } => (Two, to_pair(json!(query))),
-    };
-    Some(message(parts))
-}
-
-/// Returns `None` if only the current format can express the action.
-pub fn write_command(action: &Action) -> Option<Vec<u8>> {
-    action_parts(action).map(|parts| message(parts).to_string().into_bytes())
-}
-
-fn action_parts(action: &Action) -> Option<(OldFormat, Value)> {
-    let holder_of = |holder: &Holder| match holder {
-        Holder::Member { name, session } => json!([name, session]),
-        Holder::Lease { ttl_ms } => json!(ttl_ms),
-    };
-    Some(match action {
-        Action::Write { map, key, value, expected, ttl_ms } => {
-            (One, json!(["write", [map, key, value, expected, ttl_ms]]))
-        }
-        Action::Add { counter, amount } => (One, json!(["add", [counter, amount]])),
-        Action::Push { queue, job } => (One, json!(["push", [queue, job]])),
-        Action::Join { member, delay_ms: None } => (One, json!(["join", [member]])),
-        Action::Claim { id, target, holder, label: None } => match target {
-            Target::Lock { name, .. } => (One, json!(["lock", [id, name, holder_of(holder)]])),
-            Target::Job { queue, .. } => (One, json!(["take", [id, queue, holder_of(holder)]])),
-            Target::Key { .. } => return None,
-        },
-        Action::Claim { target: Target::Key { mode: HoldMode::IfAbsent, .. }, .. } => return None,
-        Action::Cancel { .. } | Action::RemovePrefix { .. } | Action::Expire { .. } => return None,
-        Action::Transaction { effects, empty, .. }
-            if !empty.is_empty()
-                || effects.iter().any(|it| matches!(it, Effect::RemovePrefix { .. })) =>
-        {
-            return None;
-        }
-        Action::Fail { id, .. } => (One, json!(["release", [id, false]])),
-        Action::Start { id, .. } => (Two, json!(["renew", { "ids": [id] }])),
-        Action::Release { id, end: End::Unused } => (Two, json!(["withdraw", { "id": id }])),
-        Action::Release { id, end } => (One, json!(["release", [id, *end == End::Done]])),
-        Action::Join { .. }
-        | Action::Claim { .. }
-        | Action::Renew { .. }
-        | Action::Break { .. }
-        | Action::Transaction { .. }
-        | Action::Retry { .. }
-        | Action::Discard { .. } => {
-            let mut pair = to_pair(json!(action));
-            for nested in enums_in(&mut pair[1]) {
-                *nested = to_pair(nested.take());
-                // A lock has no minimum time, each hold replaces the holder, and the delays are fixed.
-                let fields = nested[1].as_object_mut().into_iter();
-                fields.for_each(|it| {
-                    it.retain(|name, _| !["at_least_ms", "mode", "delays_ms"].contains(&&**name))
-                });
-            }
-            (Two, pair)
-        }
-    })
-}
 
 pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
     // In a newer format, other bytes follow the JSON.
@@ -201,20 +112,6 @@ pub fn write_reply(result: Result<Answer, Refusal>, format: OldFormat) -> Output
     Output::from_reply(&result).unwrap_or_else(|error| Output::Error(error.to_string()))
 }
 
-/// Reads the reply to a command of `write_command`.
-pub fn read_reply<T: DeserializeOwned>(json: Value) -> Result<Result<T, Refusal>, BoxError> {
-    Ok(match from_value(json)? {
-        Ok(answer) => Ok(from_value(from_pair(answer))?),
-        Err(refusal) => Err(refusal),
-    })
-}
-
-/// `pair` is the kind and the arguments.
-fn message((format, mut pair): (OldFormat, Value)) -> Value {
-    let version = if format == One { 1 } else { 2 };
-    json!({ NAME: [version, pair[0].take(), pair[1].take()] })
-}
-
 /// Returns the format, the kind and the arguments of a message.
 fn parts_of(mut message: Value) -> Result<(OldFormat, String, Value), BoxError> {
     let content = message.get_mut(NAME).map(Value::take).unwrap_or_default();
@@ -228,8 +125,8 @@ fn parts_of(mut message: Value) -> Result<(OldFormat, String, Value), BoxError> 
     }
 }
 
-/// Converts a variant of format 2 to `{KIND: {NAME: FIELD, ...}}`. It must accept exactly what the
-/// previous release accepts, because a node stops at a committed command that it cannot decode. So
+/// Converts a variant of format 2 to `{KIND: {NAME: FIELD, ...}}`. It must accept exactly what
+/// release 0.1.1 accepts, because a node stops at a committed command that it cannot decode. So
 /// the fields may stand in order, and none may be missing.
 fn read_variant(pair: Value) -> Result<Value, BoxError> {
     let (kind, fields): (String, Value) = from_value(pair)?;
@@ -282,14 +179,4 @@ fn enums_in(arguments: &mut Value) -> impl Iterator<Item = &mut Value> {
 fn to_pair(variant: Value) -> Value {
     let Value::Object(variant) = variant else { return variant };
     variant.into_iter().flat_map(|(kind, fields)| [kind.into(), fields]).collect()
-}
-
-/// The inverse of `to_pair`. It returns any other value unchanged.
-fn from_pair(mut pair: Value) -> Value {
-    match pair.as_array_mut().map(Vec::as_mut_slice) {
-        Some([Value::String(kind), fields]) => {
-            Map::from_iter([(kind.clone(), fields.take())]).into()
-        }
-        _ => pair,
-    }
 }

@@ -1,5 +1,5 @@
-//! Formats 1 and 2, which stored logs and snapshots contain. A cluster also uses them until it has
-//! feature level 4. No other module knows them.
+//! Formats 1 and 2, which stored logs and snapshots contain. A remote client of 0.2.0 also sends
+//! them until it knows the feature level. No other module knows them.
 //!
 //! ```text
 //!   command, query   {"kontiki.shared":[1, KIND, [ARGUMENT, ...]]}
@@ -9,20 +9,15 @@
 //! ```
 //!
 //! Format 2 has only added kinds, so each call has one of the two formats. A value is a string that
-//! contains its JSON. `calls` converts commands, queries and their results, and `snapshot` the state.
-//! This file has the rules for applying them.
+//! contains its JSON. `calls` reads commands and queries, and writes their results. `snapshot`
+//! converts the state. This file has the rules for applying the commands.
 
 mod calls;
 mod snapshot;
 
-use std::sync::atomic::{AtomicU32, Ordering};
-
-use crate::RaftNode;
-
 use super::format::{Action, Holder, LEVEL, Refusal};
 
-pub(super) use self::calls::{format_at, query_at, read_command, read_query, read_reply};
-pub(super) use self::calls::{write_answer, write_command, write_reply};
+pub(super) use self::calls::{read_command, read_query, write_answer, write_reply};
 pub(super) use self::snapshot::{read_snapshot, write_snapshot};
 
 /// The feature level at which all members read format 2, and write ticks on request.
@@ -37,8 +32,8 @@ pub(super) enum OldFormat {
 /// The facts about a state that only the old formats need.
 #[derive(Clone, Copy)]
 pub(super) struct Past {
-    /// The oldest format that can save the state. Nodes compare their states by its bytes, and the
-    /// previous release must read it. It is `None` after the first command of the current format.
+    /// The oldest format that can save the state. Nodes compare their states by its bytes, so all
+    /// releases must choose the same one. It is `None` after the first command of the current format.
     pub format: Option<OldFormat>,
     has_ticks: bool,
 }
@@ -99,46 +94,9 @@ impl Past {
     }
 }
 
-/// The format in which a client writes its calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Level {
-    Unknown,
-    Old,
-    Current,
-}
-
-impl Level {
-    pub(super) fn of(level: u32) -> Level {
-        match level {
-            0 => Level::Unknown,
-            1..LEVEL => Level::Old,
-            _ => Level::Current,
-        }
-    }
-}
-
 /// Returns whether the client of a claim reports its start, and watches for its revocation.
 pub(super) fn has_details(format: Option<OldFormat>) -> bool {
     format.is_none()
-}
-
-/// The feature level that a member has reported last.
-#[derive(Default)]
-pub(super) struct MemberLevel(AtomicU32);
-
-impl MemberLevel {
-    /// The level of a member only rises, so this reads its status only during an upgrade.
-    pub fn of(&self, node: &RaftNode) -> u32 {
-        if self.0.load(Ordering::Relaxed) < LEVEL {
-            self.0.fetch_max(node.check_committed_entry().feature_level, Ordering::Relaxed);
-        }
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Returns the feature level for which a new command waits.
-pub(super) fn level_of(format: Option<OldFormat>) -> u32 {
-    format.map_or(LEVEL, |_| FORMAT_2_LEVEL)
 }
 
 /// Returns whether the job of a claim with this label counts its attempts. Format 1 has neither.

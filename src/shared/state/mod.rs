@@ -422,10 +422,6 @@ impl Replicated for Shared {
         Ok(Reply::new(result, old_format))
     }
 
-    fn feature_level_of(command: &Command) -> u32 {
-        legacy::level_of(command.old_format)
-    }
-
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
         Ok(json!(self.read_json(query, true)?.ok().as_slice()))
     }

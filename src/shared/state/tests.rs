@@ -8,6 +8,7 @@ use crate::Restorable;
 use crate::shared::format::{
     Change, Effect, HeldClaim, LEVEL, MAX_STATE_BYTES, MAX_VALUE_BYTES, Page,
 };
+use crate::shared::legacy::OldFormat;
 
 const LEASE: Holder = Holder::Lease { ttl_ms: 50 };
 
@@ -464,7 +465,7 @@ fn a_snapshot_with_a_duplicate_or_future_ticket_is_refused() {
     assert_eq!([2, 3, 6].map(load), [false, true, false]);
 }
 
-/// A client with a low `level` writes the old formats.
+/// With a low `level`, the command is one of an old log. The kinds up to 10 exist in format 1.
 fn step(
     state: &mut Shared,
     now_ms: u64,
@@ -542,9 +543,11 @@ fn step(
             Action::transaction(claims, effects)
         }
     };
-    let command = Command::at(level, action);
+    let mut command = Command::from(action);
     let bytes = crate::Codec::encode(&command).unwrap();
     assert_eq!(<Command as crate::Codec>::decode(&bytes).unwrap(), command);
+    let old_format = if kind <= 10 { OldFormat::One } else { OldFormat::Two };
+    command.old_format = (level < LEVEL).then_some(old_format);
     Some(state.execute(command, LEVEL).map(|answer| json!(answer)))
 }
 

@@ -147,6 +147,7 @@ impl Process {
         }
         if let Some(standing) = self.standing.get().filter(|it| Some(it.fencing_token) == token)
             && has_leader
+            && world.has_confirmations
         {
             let confirmed_at = Some(ms(now.saturating_sub(world.between(0, 60))));
             self.standing.set(Some(Standing { confirmed_at, ..standing }));
@@ -193,9 +194,7 @@ impl Process {
 
     fn call<T>(&self, function: impl FnOnce(&mut Claimant, &Facts) -> T) -> T {
         let (now, standing) = (self.world.now.get(), self.standing.get());
-        let level = self.world.level;
-        let facts =
-            Facts { now: ms(now), unix_us: now * 1000, level, standing, cluster_changes: 0 };
+        let facts = Facts { now: ms(now), unix_us: now * 1000, standing, cluster_changes: 0 };
         let result = function(&mut self.claimant.borrow_mut(), &facts);
         // A check can ask a suspended process, which sends its requests later.
         let is_running = now >= self.suspended_until.get();

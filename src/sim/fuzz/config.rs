@@ -12,6 +12,7 @@ use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
 use crate::types::ids::{BootId, NodeId, NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
+use crate::types::membership::versions::MIN_FEATURE_LEVEL;
 use crate::types::rng::Seed;
 
 /// Maximum length of an error message, in bytes.
@@ -192,7 +193,7 @@ fn check_rules(settings: &ValidatedConfig) {
     assert!(tick_us.is_none_or(|us| (10 * ms..=3_600_000 * ms).contains(&us)), "{settings:?}");
     assert!((1..=MAX_VALUE_BYTES).contains(max_value_bytes), "{settings:?}");
     assert!(datagram_bytes.is_none_or(|bytes| (512..=60_000).contains(&bytes)), "{settings:?}");
-    assert_ne!(*max_feature_level, Some(0), "{settings:?}");
+    assert!(max_feature_level.is_none_or(|level| level >= MIN_FEATURE_LEVEL), "{settings:?}");
     if let Some(SecretSource::File(path)) = secret {
         assert!(path.is_absolute(), "{settings:?}");
     }

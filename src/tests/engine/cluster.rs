@@ -17,6 +17,7 @@ use crate::sim::{Faults, SimRng};
 use crate::types::ids::{Index, Time};
 use crate::types::keyring::Keyring;
 use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::versions::FEATURE_LEVEL;
 use crate::types::operation::Operation;
 
 /// Latency of a datagram without faults, in microseconds.
@@ -40,6 +41,8 @@ pub(super) struct FaultyNetwork {
     pub(super) decoders: BTreeMap<String, CommandDecoder>,
     /// The `max_feature_level` of nodes that are started from now on.
     pub(super) max_feature_level: Option<u32>,
+    /// The highest feature level that these nodes support.
+    pub(super) newest_feature_level: u32,
     /// The comparisons of nodes that are started from now on.
     pub(super) comparisons: Option<ComparisonSettings>,
     /// The secrets of nodes that are started from now on.
@@ -76,6 +79,7 @@ impl Network for FaultyNetwork {
         }));
         config.cluster.decoder = self.decoders.get(&config.cluster.own.name).cloned();
         config.cluster.max_feature_level = self.max_feature_level;
+        config.cluster.versions.features.newest = self.newest_feature_level;
         config.comparisons = self.comparisons;
         config.secrets.clone_from(&self.secrets);
     }
@@ -113,6 +117,7 @@ impl FaultyNetwork {
             tail_entries: 10_000,
             decoders: BTreeMap::new(),
             max_feature_level: None,
+            newest_feature_level: FEATURE_LEVEL,
             comparisons: None,
             secrets: None,
             max_delivered_bytes: usize::MAX,

@@ -94,12 +94,3 @@ fn only_a_requested_comparison_marks_a_node_as_diverged() {
     cluster.request(1, Request::compare_states());
     cluster.run_until(SECOND, |cluster| cluster.nodes[0].state_faults().diverged_at.is_some());
 }
-
-/// A node of the previous release would take the comparison as binding.
-#[test]
-fn there_is_no_routine_comparison_at_feature_level_3() {
-    let (mut cluster, _) = start([0; 3], Some(3));
-    cluster.command(1, json!(1));
-    cluster.run_for(100 * SECOND);
-    assert_eq!(last_comparison(&cluster), None);
-}

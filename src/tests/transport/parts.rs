@@ -30,7 +30,7 @@ proptest! {
 }
 
 /// Nodes of different versions exchange `Hello` messages, to find out which versions they have in
-/// common. The previous release puts the number 8 into its frames to peers that it has not verified.
+/// common.
 #[test]
 fn only_a_hello_is_decoded_in_every_version() {
     let hello = encoded(&Message::Hello(Hello { name: "a".to_string(), ..Hello::default() }));
@@ -38,8 +38,8 @@ fn only_a_hello_is_decoded_in_every_version() {
     let ack = [channel::KIND_FRAGMENT_ACK, 1, 1, 1, 1];
     for version in 0..=u8::MAX {
         assert!(decode_part(&hello, version).is_ok() && check_version(&hello, version).is_ok());
-        assert_eq!(check_version(&other, version).is_ok(), [8, 9].contains(&version));
-        assert_eq!(decode_part(&ack, version).is_ok(), [8, 9].contains(&version));
+        assert_eq!(check_version(&other, version).is_ok(), version == 9);
+        assert_eq!(decode_part(&ack, version).is_ok(), version == 9);
     }
 }
 
@@ -92,9 +92,7 @@ fn sample_parts() -> Vec<Vec<u8>> {
 }
 
 /// The version of the release from which a rolling upgrade works.
-const PREVIOUS_VERSION: &str = "0.1.1";
-/// The kinds of the messages that this release can encode, but sends only to older ones.
-const UNUSED_KINDS: [u8; 2] = [25, 26];
+const PREVIOUS_VERSION: &str = "0.2.0";
 
 /// Each line of `tests/released/VERSION/parts.txt` contains a part of a datagram that this version
 /// can send: its bytes and its content. With `UPDATE_GOLDENFILES=1`, the test creates the file of
@@ -116,9 +114,6 @@ fn datagrams_of_the_previous_release_can_be_decoded() {
             let hex = line.split(' ').next().unwrap_or_default();
             let bytes = HEXLOWER.decode(hex.as_bytes()).expect("hexadecimal digits");
             decoded += &match decode_part(&bytes, PROTOCOL_VERSION).expect(line) {
-                DatagramPart::Message([kind, ..]) if UNUSED_KINDS.contains(kind) => {
-                    format!("{line}\n")
-                }
                 DatagramPart::Message(bytes) => {
                     format!("{hex} Message({:?})\n", decode_message(bytes).expect(line))
                 }

@@ -73,8 +73,8 @@ pub struct Membership {
     pub cluster: ClusterId,
     /// The versions that all members support.
     pub versions: ClusterVersions,
-    /// The Unix time of the bootstrap or the restore, in microseconds. It is 0 if the feature level
-    /// had no room for it then.
+    /// The Unix time of the bootstrap or the restore, in microseconds. It is 0 if the cluster had a
+    /// feature level below 4 then.
     pub created_us: u64,
     /// The members, in order of name. Each name occurs once.
     pub members: Vec<Member>,
@@ -213,9 +213,8 @@ impl Membership {
         Membership { versions, ..Membership::new(self.cluster, self.members.clone()) }
     }
 
-    /// Returns a copy with the time of creation, if the feature level has room for it.
-    pub fn created_at(self, unix_time_us: u64) -> Membership {
-        let created_us = if self.versions.has_creation_time() { unix_time_us } else { 0 };
+    /// Returns a copy with the time of creation.
+    pub fn created_at(self, created_us: u64) -> Membership {
         Membership { created_us, ..self }
     }
 

@@ -16,8 +16,8 @@
 //! while they run.
 //!
 //! A node reads the data of all feature levels, but writes only those from `MIN_FEATURE_LEVEL` on. It
-//! ignores a peer that lacks this level. So a leader can raise a lower level at once, whatever its
-//! config says. Until then, commands and comparisons wait.
+//! ignores a peer that lacks this level. So a leader can raise a lower level at once. Until then,
+//! commands and comparisons wait.
 
 use std::fmt;
 
@@ -26,9 +26,6 @@ pub const PROTOCOL_VERSION: u8 = 9;
 /// The oldest version that a peer may have. A node also uses it if it does not know the receiver's
 /// versions.
 pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
-/// The previous release puts this number into its frames to peers that it has not verified. Their
-/// messages, probes and acknowledgements are those of version 9.
-const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// The highest feature level of this build. Level 2 adds the operations 5 to 10 (`operation`), version
 /// 8 of the replicated state (`rsm::snapshot`), states in MessagePack (`encoding::state`) and
 /// the tags of members (`liveness`). Level 3 adds format 2 of the shared structures (`shared`), the
@@ -40,17 +37,11 @@ const VERSION_FOR_UNVERIFIED_PEERS: u8 = 8;
 /// comparisons (`engine::legacy`).
 pub const FEATURE_LEVEL: u32 = 4;
 /// The lowest feature level that this build writes, and that each peer must support.
-pub const MIN_FEATURE_LEVEL: u32 = 3;
-
-/// Returns the highest feature level that the key `max_feature_level` allows.
-pub fn level_limit(max_feature_level: Option<u32>) -> u32 {
-    max_feature_level.unwrap_or(u32::MAX).max(MIN_FEATURE_LEVEL)
-}
+pub const MIN_FEATURE_LEVEL: u32 = 4;
 
 /// Returns whether this build can decode the parts of a frame with this protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {
     (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&protocol_version)
-        || protocol_version == VERSION_FOR_UNVERIFIED_PEERS
 }
 
 /// The versions from `oldest` to `newest`.
@@ -139,16 +130,6 @@ impl ClusterVersions {
     /// Returns whether the feature level must rise before this build can propose commands.
     pub fn is_outdated(self) -> bool {
         self.features < MIN_FEATURE_LEVEL
-    }
-
-    /// Returns whether a membership may contain the time at which its cluster was created.
-    pub fn has_creation_time(self) -> bool {
-        self.features >= 4
-    }
-
-    /// Returns whether heartbeats may contain a `Confirmation`.
-    pub fn has_confirmations(self) -> bool {
-        self.features >= 4
     }
 
     /// Returns the lower feature level and the lower program version of the two.
