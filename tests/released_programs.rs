@@ -12,14 +12,14 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The blocks of Rust code in the release that are not marked as fragments.
-const PROGRAMS: usize = 19;
+const PROGRAMS: usize = 21;
 
 #[test]
 fn the_programs_of_the_manual_work_unchanged() {
     let Some(releases) = env::var_os("KONTIKI_RELEASES") else {
         return skipped::skipped("KONTIKI_RELEASES is not set");
     };
-    let sources = PathBuf::from(releases).join("c8accdd7/sources");
+    let sources = PathBuf::from(releases).join("bf8b7c41/sources");
     let chapters = fs::read_dir(sources.join("docs")).expect("the manual of the release");
     let files =
         chapters.map(|file| file.expect("a file").path()).chain([sources.join("README.md")]);

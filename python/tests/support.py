@@ -10,7 +10,7 @@ from kontiki_raft import Fatal, Replicated, command, query
 NAMES = ["node0", "node1", "node2"]
 # The folder in which `.ci/build-release` has built the latest release.
 RELEASES = os.environ.get("KONTIKI_RELEASES")
-RELEASE = Path(RELEASES, "c8accdd7") if RELEASES else None
+RELEASE = Path(RELEASES, "bf8b7c41") if RELEASES else None
 
 
 class SoldOut(Exception):

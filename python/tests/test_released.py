@@ -8,7 +8,7 @@ from support import RELEASE, Stock
 
 from kontiki_raft import Client, Config, RaftNode
 
-DATA = Path(__file__).parents[2] / "tests/released/0.1.0/data_86f6c7bd"
+DATA = Path(__file__).parents[2] / "tests/released"
 
 # Prints each public name with its parameters or its base classes.
 DESCRIBE = """
@@ -81,16 +81,22 @@ def create_files(directory, text):
         (directory / name).write_bytes(content)
 
 
-def test_a_directory_of_86f6c7bd_opens_with_failed_and_unknown_commands(tmp_path):
-    """The snapshot and the entries after it each contain a command with an id, one that has raised
-    an exception, and one that the class does not have.
+@pytest.mark.parametrize("folder", ["0.1.0/data_86f6c7bd", "0.2.0/level_4"])
+def test_a_directory_opens_with_its_ids_and_its_failed_commands(tmp_path, folder):
+    """The snapshot and the entries after it each contain a command with an id, and one that has
+    raised an exception. Those of 86f6c7bd also contain a command that the class does not have.
     """
-    create_files(tmp_path / "node0", (DATA / "python.txt").read_text())
+    create_files(tmp_path / "node0", (DATA / folder / "python.txt").read_text())
     config = Config.local(["node0"]).replace(data_dir=tmp_path, request_timeout_ms=40_000)
     for start in [1, 2]:
         with RaftNode(config, "node0", Stock) as node:
             for part in ["snapshot", "log"]:
                 assert Client(node, request_id=part).add(part, count=3).wait() == 3
             assert Client(node).add("new").wait() == start
+            if folder.startswith("0.2.0"):
+                # The retry would succeed now, so the error is the stored reply.
+                for part in ["snapshot", "log"]:
+                    with pytest.raises(KeyError):
+                        Client(node, request_id=f"{part} error").take("new").wait()
             expected = {"snapshot": 2, "padding": 0, "log": 2, "new": start}
             assert Client(node).everything().wait() == expected

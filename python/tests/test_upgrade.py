@@ -20,7 +20,7 @@ from kontiki_raft import Config, RaftNode, Remote, SharedClient
 pytestmark = pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
 
 BUILDS = ["old", "new"]
-RELEASE_LEVEL = 3
+RELEASE_LEVEL = 4
 # Runs until the test creates the file `end`, or deletes its folder.
 HOLD = "echo $KONTIKI_LOCK_TOKEN > $0; while [ -e $0 ] && [ ! -e end ]; do sleep 0.1; done"
 SECTION = "for step in 1 2; do echo $KONTIKI_LOCK_TOKEN $0 >> sections; sleep 0.01; done"

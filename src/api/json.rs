@@ -157,7 +157,7 @@ impl RequestError {
 mod tests {
     use super::*;
 
-    /// A status in the form in which a node of release c8accdd7 sends it.
+    /// A status in the form in which a node of release bf8b7c41 sends it.
     fn released_status() -> Value {
         json!({
             "public": {
@@ -172,10 +172,10 @@ mod tests {
                 "waiting_for": ["c"], "voted_for": "b", "commit_index": 7,
                 "commit_stalled_for_seconds": 2.5, "applied_index": 8, "state_age_seconds": 3.5,
                 "last_index": 9, "election_in_seconds": 0.125, "program_version": 10,
-                "feature_level": 3, "pending_requests": 11,
+                "feature_level": 4, "pending_requests": 11,
                 "health": {"kind": "failed", "reason": "no disk", "message": "failed: no disk"},
                 "has_rejoined": false, "version_blockers": [], "shared_bytes": null,
-                "failure_tolerance": null,
+                "failure_tolerance": null, "different_states": 1,
             },
             "needs_operator": true, "unapplied_commits": 12, "machine_busy_for_seconds": 4.5,
             "skipped_until": 13, "diverged_at": 14, "different_states": 1,
@@ -187,9 +187,7 @@ mod tests {
     #[test]
     fn a_status_has_the_json_of_the_release() {
         let status = Status::from_remote_json(&released_status()).expect("a valid status");
-        let mut expected = released_status();
-        expected["public"]["different_states"] = json!(1);
-        assert_eq!(status.to_remote_json(), expected);
+        assert_eq!(status.to_remote_json(), released_status());
     }
 
     #[test]

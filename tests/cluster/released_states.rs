@@ -1,12 +1,13 @@
-//! Opens the typed states and the shared structures that the releases 86f6c7bd and c8accdd7 have
-//! stored. `tests/released/0.1.1/write_data.rs` describes the data.
+//! Opens the typed states and the shared structures that the releases from 86f6c7bd on have stored.
+//! `tests/released/0.2.0/write_data.rs` describes the data.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
-use kontiki::shared::{Shared, SharedClient, Versioned};
-use kontiki::{Client, Config, Entry, Event, Fatal, RaftNode, Replicated, export};
+use kontiki::shared::{Error, JobState, Shared, SharedClient, Versioned};
+use kontiki::{Client, Config, Entry, Event, Fatal, RaftNode, Replicated, RequestError, export};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -17,6 +18,8 @@ use crate::common::{TIMEOUT, until};
 
 /// The prefixes of the names in the snapshot, and in the entries after it.
 const PARTS: [&str; 2] = ["snapshot", "log"];
+/// Less than the rest of each period of a day in the data.
+const HOUR: Duration = Duration::from_secs(3_600);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Grid {
@@ -75,13 +78,17 @@ impl Sample {
         self.path.ends_with("/backup") || self.path.ends_with("/export")
     }
 
-    /// Returns the parts that were written at feature level 3.
+    /// Returns the parts that contain the calls of feature level 3.
     fn parts_of_level_3(&self) -> &[&str] {
         match self.path.split('/').nth(1) {
-            Some("level_3") => &PARTS,
+            Some("level_3" | "level_4") => &PARTS,
             Some("level_2_to_3") => &PARTS[1..],
             _ => &[],
         }
+    }
+
+    fn has_level_4(&self) -> bool {
+        self.path.contains("/level_4/")
     }
 
     fn has_shared(&self) -> bool {
@@ -101,7 +108,7 @@ impl Sample {
     /// Checks everything that lasts, and changes nothing.
     fn check(&self, node: &RaftNode) {
         match self.machine {
-            Machine::Words | Machine::SharedWithWords => check_words(node),
+            Machine::Words | Machine::SharedWithWords => check_words(node, self.has_level_4()),
             Machine::Grid | Machine::SharedWithGrid => check_grid(node),
             Machine::Shared => {}
         }
@@ -110,6 +117,9 @@ impl Sample {
             for part in PARTS {
                 check_data(&shared, part, self.is_restored());
                 check_claims(&shared, part, self.is_restored());
+                if self.has_level_4() {
+                    check_level_4(&shared, part, self.is_restored());
+                }
             }
             for part in self.parts_of_level_3() {
                 check_level_3(&shared, part, self.is_restored());
@@ -118,10 +128,13 @@ impl Sample {
     }
 }
 
-fn check_words(node: &RaftNode) {
+fn check_words(node: &RaftNode, has_fingerprints: bool) {
     let words = Client::<Words>::new(node);
     for part in PARTS {
         assert_eq!(words.command_once(part, part.into()).wait(), Ok(2), "the id is remembered");
+        let other = words.command_once(part, "other".into()).wait();
+        let is_refused = matches!(other, Err(RequestError::Refused { .. }));
+        assert_eq!(is_refused, has_fingerprints, "{other:?}");
         assert_eq!(words.query(move |words| words.0[part]).wait(), Ok(2));
     }
 }
@@ -204,6 +217,46 @@ fn check_level_3(shared: &SharedClient, part: &str, is_restored: bool) {
     let owner = shared.lock(name("published")).owner().wait().expect("an answer");
     let owner = owner.map(|it| (it.token, it.label.clone(), it.value::<[u8; 1]>()));
     assert_eq!(owner, (!is_restored).then_some(published));
+}
+
+fn check_level_4(shared: &SharedClient, part: &str, is_restored: bool) {
+    let name = |name: &str| format!("{part} {name}");
+    let map = shared.map::<u8>(name("prefixes"));
+    assert!(map.changes_since(0).wait().expect("the keys").changed.keys().eq(["renewed"]));
+    assert!(map.time_left("renewed").wait().expect("an answer") > Some(HOUR));
+    assert_eq!(shared.map::<u8>(name("tried")).len().wait(), Ok(usize::from(!is_restored)));
+
+    let queue = shared.queue::<String>(name("jobs"));
+    let jobs = |state| {
+        let jobs = queue.jobs(state, 0).wait().expect("the jobs").into_iter().map(|job| {
+            let value: String = job.value().expect("a text");
+            assert_eq!(job.id, recorded(shared, part, &value));
+            assert_eq!(job.due_in() > Some(HOUR), state == JobState::Delayed);
+            format!("{value}: {} {:?} {:?}", job.attempts, job.error, job.worker)
+        });
+        Vec::from_iter(jobs)
+    };
+    let delayed = [r#"failed: 1 Some("first") None"#, r#"retried: 1 Some("second") None"#];
+    let all = [JobState::Delayed, JobState::Running, JobState::Waiting].map(jobs).concat();
+    let running = match is_restored {
+        true => "running: 0 None None",
+        false => r#"running: 0 None Some("remote")"#,
+    };
+    assert_eq!(all, [delayed, [running, "put back: 0 None None"]].concat());
+    let set_aside = queue.set_aside().wait().expect("the jobs");
+    let expected = (recorded(shared, part, "set aside"), Some("third"));
+    assert!(set_aside.iter().map(|it| (it.id, it.error.as_deref())).eq([expected]));
+
+    let owner = |lock: String| shared.lock(lock).owner().wait().expect("an answer");
+    let shard = owner(format!("shards:{part} shards/0"));
+    assert_eq!(shard.is_none(), is_restored);
+    if let Some(shard) = shard {
+        assert_eq!(shard.token, recorded(shared, part, "shard"));
+        assert!(shard.held_for().is_some());
+        let other_count = shared.shards(name("shards"), 2).acquire().wait();
+        assert!(matches!(other_count, Err(Error::Value(_))), "the participant is remembered");
+        assert!(shared.lock(name("at least")).try_acquire().wait().expect("an answer").is_none());
+    }
 }
 
 /// Takes the jobs and a lock, and writes a key.
@@ -311,4 +364,10 @@ samples! {
 
     a_state_whose_level_has_risen_opens: "0.1.1/level_2_to_3/combined", SharedWithWords;
     a_backup_whose_level_has_risen_can_be_restored: "0.1.1/level_2_to_3/backup", SharedWithWords;
+
+    a_state_of_level_4_in_json_opens: "0.2.0/level_4/words", Words;
+    a_state_of_level_4_in_message_pack_opens: "0.2.0/level_4/grid", Grid;
+    the_structures_of_level_4_open: "0.2.0/level_4/shared", Shared;
+    a_combined_state_of_level_4_opens: "0.2.0/level_4/combined", SharedWithWords;
+    a_backup_of_level_4_can_be_restored: "0.2.0/level_4/backup", SharedWithWords;
 }

@@ -1,10 +1,12 @@
 //! The latest release, from which a cluster can be upgraded one node at a time.
 
-use std::env;
 use std::path::PathBuf;
 use std::sync::LazyLock;
+use std::{env, thread};
 
 use kontiki::{Config, RaftNode, Request};
+
+use super::skipped::skipped;
 
 /// The highest feature level of the release.
 pub const RELEASE_LEVEL: u32 = 4;
@@ -20,6 +22,12 @@ pub static HIGHEST_LEVEL: LazyLock<u32> = LazyLock::new(|| {
 });
 
 /// Returns the path of a result of `.ci/build-release`, if `KONTIKI_RELEASES` names its folder.
+/// Otherwise reports that the current test skips the release.
 pub fn released(name: &str) -> Option<PathBuf> {
-    env::var_os("KONTIKI_RELEASES").map(|folder| PathBuf::from(folder).join("c8accdd7").join(name))
+    let Some(folder) = env::var_os("KONTIKI_RELEASES") else {
+        let test = thread::current().name().unwrap_or("a test").to_string();
+        skipped(&format!("{test} with the latest release, because KONTIKI_RELEASES is not set"));
+        return None;
+    };
+    Some(PathBuf::from(folder).join("bf8b7c41").join(name))
 }

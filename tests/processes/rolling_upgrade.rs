@@ -1,5 +1,5 @@
 //! Upgrades of a cluster from the latest release while clients send requests. `KONTIKI_RELEASES` is
-//! the folder in which `.ci/build-release` has built it. Without it, both versions are this build.
+//! the folder in which `.ci/build-release` has built it. Without it, these tests are skipped.
 //! `KONTIKI_FOREIGN_NODE` is the example `node` for another processor, which `.ci/arm` builds.
 
 use std::path::{Path, PathBuf};
@@ -17,11 +17,6 @@ use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL, released};
 /// Longest time without a commit while a node is replaced. An election takes less than half a
 /// second, but the machine may be busy.
 const MAX_PAUSE: Duration = Duration::from_secs(3);
-
-/// Returns the example `node` of the release.
-fn old_program() -> PathBuf {
-    released("node").unwrap_or_else(program)
-}
 
 fn start(cluster: &Cluster, name: &'static str, program: &Path) -> Node {
     Node::spawn(name, Command::new(program).args(cluster.arguments(name)).env_remove("RUST_LOG"))
@@ -56,9 +51,9 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn new(feature_level: u32, mut keys: Value) -> Upgrade {
-        keys["max_feature_level"] = json!(feature_level);
-        Upgrade::from_program(&old_program(), keys)
+    fn new(release: &Path, mut keys: Value) -> Upgrade {
+        keys["max_feature_level"] = json!(RELEASE_LEVEL);
+        Upgrade::from_program(release, keys)
     }
 
     fn from_program(program: &Path, keys: Value) -> Upgrade {
@@ -146,8 +141,10 @@ impl Upgrade {
     }
 }
 
-fn upgrade_from_level(feature_level: u32) {
-    let mut upgrade = Upgrade::new(feature_level, json!({}));
+#[test]
+fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients() {
+    let Some(release) = released("node") else { return };
+    let mut upgrade = Upgrade::new(&release, json!({}));
     upgrade.cluster.edit_config(|config| config.remove("max_feature_level"));
     upgrade.replace_all(&program());
     for level in RELEASE_LEVEL..=*HIGHEST_LEVEL {
@@ -159,18 +156,14 @@ fn upgrade_from_level(feature_level: u32) {
 }
 
 #[test]
-fn a_rolling_upgrade_loses_nothing_and_does_not_interrupt_clients() {
-    upgrade_from_level(RELEASE_LEVEL);
-}
-
-#[test]
 fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
-    let mut upgrade = Upgrade::new(RELEASE_LEVEL, json!({}));
+    let Some(release) = released("node") else { return };
+    let mut upgrade = Upgrade::new(&release, json!({}));
     // The rise of the program version shows that the feature level has had the time to rise.
     upgrade.cluster.edit_config(|config| config.insert("program_version".into(), json!(1)));
     upgrade.replace_all(&program());
     assert_eq!(upgrade.wait_for_versions(RELEASE_LEVEL, 1), RELEASE_LEVEL);
-    upgrade.replace_all(&old_program());
+    upgrade.replace_all(&release);
     upgrade.replace_all(&program());
     upgrade.assert_nothing_is_lost();
 }
@@ -178,13 +171,14 @@ fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
 /// Covers each mix of the two builds, with a leader of each build.
 #[test]
 fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
+    let Some(release) = released("node") else { return };
     let loss = "iptables -A INPUT -p udp -m statistic --mode random --probability 0.01 -j DROP";
     if has_passed_in_namespace(&format!("ip link set lo up && {loss}")) {
         return;
     }
     let keys = json!({"datagram_bytes": 1200, "snapshot_every": 1_000_000});
-    let mut upgrade = Upgrade::new(RELEASE_LEVEL, keys);
-    for program in [program(), old_program()] {
+    let mut upgrade = Upgrade::new(&release, keys);
+    for program in [program(), release] {
         for replaced in 0..NAMES.len() {
             upgrade.replace(replaced, &program, |_| {});
             upgrade.commit_under_each_leader();
@@ -200,7 +194,8 @@ fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
 
 #[test]
 fn with_max_feature_level_each_release_restores_the_snapshots_of_the_other() {
-    exchange_snapshots(Upgrade::new(RELEASE_LEVEL, json!({"snapshot_every": 10})), old_program());
+    let Some(release) = released("node") else { return };
+    exchange_snapshots(Upgrade::new(&release, json!({"snapshot_every": 10})), release);
 }
 
 /// Returns the example `node` for another processor, or else that of this build.

@@ -1,17 +1,14 @@
-//! The steps of the changelog for a cluster of the latest release whose config has only `nodes`, so
-//! that its logs are in memory. Without `KONTIKI_RELEASES`, this build plays the release.
+//! A cluster with logs in memory moves to disk, and loses nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::common::address;
 use crate::common::processes::Node;
-use crate::common::release::released;
 use crate::common::temp_dir::TempDir;
-use crate::{assert_contains, kontiki, remove_variables, run_in};
+use crate::{assert_contains, kontiki, run_in};
 
 /// Nodes that share one config file.
 struct Site {
@@ -23,15 +20,12 @@ struct Site {
 }
 
 impl Site {
-    fn of_release(names: &[&'static str]) -> Site {
+    fn in_memory(names: &[&'static str]) -> Site {
         let addresses = Value::from_iter(names.iter().map(|name| (*name, address().to_string())));
         let mut site =
             Site { nodes: BTreeMap::new(), folder: TempDir::new(), addresses, written: 0 };
-        let release = released("kontiki");
-        site.save(if release.is_some() { json!({}) } else { json!({"data_dir": false}) });
-        for name in names {
-            site.start_with(name, release.as_ref().map_or_else(kontiki, Command::new));
-        }
+        site.save(json!({"data_dir": false}));
+        names.iter().for_each(|name| site.start(name));
         site.run("wait rejoined");
         site.write();
         site.save(json!({}));
@@ -54,9 +48,9 @@ impl Site {
         run_in(self.folder.path(), arguments.split(' ').chain(["--timeout", "40"]), 0)
     }
 
-    fn start_with(&mut self, name: &'static str, mut command: Command) {
-        remove_variables(command.current_dir(self.folder.path()).args(["serve", name]));
-        let node = Node::spawn(name, &mut command);
+    fn start(&mut self, name: &'static str) {
+        let node =
+            Node::spawn(name, kontiki().current_dir(self.folder.path()).args(["serve", name]));
         node.wait_for(0, "the start", |line| line.contains("serving at"));
         self.nodes.insert(name, node);
     }
@@ -72,17 +66,17 @@ impl Site {
         self.written += 1;
     }
 
-    /// Restarts a voter with this build, while the others are a majority.
+    /// Restarts a voter, while the others are a majority.
     fn restart(&mut self, name: &'static str) {
         self.stop(name);
         self.write();
-        self.start_with(name, kontiki());
+        self.start(name);
         self.run(&format!("wait rejoined {name}"));
     }
 
-    /// Starts a node that is not a member with this build, and adds it.
+    /// Starts a node that is not a member, and adds it.
     fn add(&mut self, name: &'static str) {
-        self.start_with(name, kontiki());
+        self.start(name);
         self.run(&format!("add {name}"));
         self.run(&format!("wait rejoined {name}"));
         self.write();
@@ -105,7 +99,7 @@ impl Site {
 
     fn assert_survives_the_kill_of_all_nodes(mut self) {
         for name in Vec::from_iter(std::mem::take(&mut self.nodes).into_keys()) {
-            self.start_with(name, kontiki());
+            self.start(name);
             let place = self.folder.path().join("data").join(name).display().to_string();
             assert_contains(&self.nodes[name].lines().concat(), &place);
         }
@@ -115,14 +109,14 @@ impl Site {
 
 #[test]
 fn three_voters_move_to_disk_one_at_a_time() {
-    let mut site = Site::of_release(&["a", "b", "c"]);
+    let mut site = Site::in_memory(&["a", "b", "c"]);
     ["a", "b", "c"].into_iter().for_each(|name| site.restart(name));
     site.assert_survives_the_kill_of_all_nodes();
 }
 
 #[test]
 fn two_voters_move_to_disk_through_a_removal_of_each() {
-    let mut site = Site::of_release(&["a", "b"]);
+    let mut site = Site::in_memory(&["a", "b"]);
     for name in ["a", "b"] {
         site.remove(name);
         site.add(name);
@@ -132,21 +126,11 @@ fn two_voters_move_to_disk_through_a_removal_of_each() {
 
 #[test]
 fn a_single_voter_moves_to_disk_through_a_backup() {
-    let mut site = Site::of_release(&["a"]);
+    let mut site = Site::in_memory(&["a"]);
     site.run("backup saved");
     site.stop("a");
     site.run("restore saved a");
-    site.start_with("a", kontiki());
+    site.start("a");
     site.write();
     site.assert_survives_the_kill_of_all_nodes();
-}
-
-/// The release refuses these values, but its nodes read the file only when they start.
-#[test]
-fn a_shared_file_can_decline_the_disk_and_the_secret_before_the_upgrade() {
-    let mut site = Site::of_release(&["a", "b", "c"]);
-    site.save(json!({"data_dir": false, "secret": false}));
-    ["a", "b", "c"].into_iter().for_each(|name| site.restart(name));
-    site.assert_has_all_keys();
-    assert!(!site.has_data());
 }

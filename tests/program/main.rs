@@ -6,8 +6,8 @@
 mod common;
 
 mod addresses;
-#[path = "../released/0.1.1/commands.rs"]
-mod commands_c8accdd7;
+#[path = "../released/0.2.0/commands.rs"]
+mod commands_bf8b7c41;
 mod exact_json;
 mod failures;
 mod files;

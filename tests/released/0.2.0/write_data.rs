@@ -1,19 +1,22 @@
-//! Writes the folders `level_*` with release c8accdd7. `.ci/build-release` builds it as
+//! Writes the folder `level_4` with release bf8b7c41. `.ci/build-release` builds it as
 //! `target/released/target/debug/write_data`. The argument is an empty directory.
 //!
 //! | file | state machine of `node0` |
 //! |---|---|
 //! | `words.txt` | `Words`, which is stored as JSON |
-//! | `grid.txt` | `Grid`, which needs MessagePack and thus level 2 |
+//! | `grid.txt` | `Grid`, which needs MessagePack |
 //! | `shared.txt` | `Shared` |
 //! | `combined.txt` | `Shared::with(Words)` |
 //! | `backup.txt` | a backup of `combined.txt` |
 //!
 //! Each directory contains the same data twice: with names that start with `snapshot` in its
-//! snapshot, and with names that start with `log` in the entries after it. A backup has no log. In
-//! `level_2_to_3`, the first part was written at level 2, and the snapshot after the rise.
+//! snapshot, and with names that start with `log` in the entries after it. A backup has no log.
 //!
-//! `0.1.0/data_86f6c7bd` has the data of level 2, but its `combined.txt` contains `Grid`.
+//! Older releases have stored the same data, without the calls of higher feature levels:
+//!
+//! - `0.1.1` has a folder for each level. In `level_2_to_3`, the first part was written at level 2,
+//!   and the snapshot after the rise.
+//! - `0.1.0/data_86f6c7bd` has the data of level 2, but its `combined.txt` contains `Grid`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -144,6 +147,42 @@ fn fill_level_3(node: &RaftNode, remote: &Remote, part: &str) -> Result<(), BoxE
     Ok(())
 }
 
+/// Uses the calls that need feature level 4.
+fn fill_level_4(node: &RaftNode, remote: &Remote, part: &str) -> Result<(), BoxError> {
+    let name = |name: &str| format!("{part} {name}");
+    let leased = SharedClient::remote(remote).lease(DAY).label("remote");
+    let numbers = SharedClient::new(node).map(name("numbers"));
+    let record = |key, number: u64| numbers.put(key, &number).wait();
+
+    let map = leased.map::<u8>(name("prefixes"));
+    for key in ["a/1", "a/2", "b/1", "renewed"] {
+        map.put(key, &1).wait()?;
+    }
+    map.prefix("a/").remove_all().wait()?;
+    let transaction = leased.transaction().if_empty(&map.prefix("a/"));
+    transaction.remove_all(&map.prefix("b/")).commit().wait()?;
+    map.renew("renewed", DAY).wait()?;
+    mem::forget(leased.map(name("tried")).try_hold("key", &1).wait()?);
+
+    let queue = leased.queue::<String>(name("jobs")).delays([DAY]);
+    for job in ["failed", "retried", "set aside", "running", "put back", "cancelled"] {
+        record(job, queue.push(&job.to_string()).wait()?)?;
+    }
+    queue.take().wait()?.fail("first").wait()?;
+    queue.take().wait()?.retry_after(DAY, "second").wait()?;
+    queue.attempts(1).take().wait()?.fail("third").wait()?;
+    mem::forget(queue.take().wait()?);
+    queue.take().wait()?.put_back().wait()?;
+    queue.cancel(numbers.get("cancelled").wait()?.ok_or("no id")?.value).wait()?;
+
+    leased.lock(name("at least")).at_least(DAY).acquire().wait()?.release().wait()?;
+    let shards = leased.shards(name("shards"), 1);
+    let shard = shards.acquire().wait()?;
+    record("shard", shard.token())?;
+    mem::forget((shards, shard));
+    Ok(())
+}
+
 /// Writes a directory in the format of `tests/common/stored_files.rs`.
 fn describe(directory: &Path, to: &Path) -> Result<(), BoxError> {
     let mut text = String::new();
@@ -162,63 +201,41 @@ fn describe(directory: &Path, to: &Path) -> Result<(), BoxError> {
     Ok(fs::write(to.with_extension("txt"), text)?)
 }
 
-/// Writes one directory. `levels` are the feature levels of its two parts. Returns false if
-/// a snapshot has divided a part, which can happen because its index is random.
-fn try_write(out: &Path, kind: &str, levels: [u32; 2]) -> Result<bool, BoxError> {
+/// Writes one directory. Returns false if a snapshot has divided a part, which can happen because
+/// its index is random.
+fn try_write(out: &Path, kind: &str) -> Result<bool, BoxError> {
     let has_shared = matches!(kind, "shared" | "combined");
-    let snapshot_every = if has_shared { 50 * levels[1].max(2) } else { 20 };
-    let data_dir = |level: u32| out.join(kind).join(level.to_string());
-    let start = |level: u32| -> Result<_, BoxError> {
-        let mut keys = json!({"snapshot_every": snapshot_every, "max_feature_level": level});
-        if level < 3 {
-            keys["tick_ms"] = json!(200);
-        }
-        let config = Config::local(["node0"])?.data_dir(data_dir(level))?.with(keys)?;
-        let config = config.tags("node0", [("zone", "old")])?;
-        let config = match kind {
-            "words" => config.state_machine(|_| Words::default()),
-            "grid" => config.state_machine(|_| Grid::default()),
-            "shared" => config.state_machine(|_| Shared::default()),
-            _ => config.state_machine(|_| Shared::with(Words::default())),
-        };
-        let events = config.events();
-        let has_snapshot = move || events.try_iter().any(|it| matches!(it, Event::Snapshot { .. }));
-        let node = RaftNode::new(&config, "node0")?;
-        node.start()?;
-        while node.check_committed_entry().feature_level != level {
-            thread::sleep(Duration::from_millis(20));
-        }
-        Ok((node, Remote::connect(&config)?, has_snapshot))
+    let snapshot_every = if has_shared { 300 } else { 20 };
+    // A busy machine must not end the claims of the member.
+    let keys = json!({"snapshot_every": snapshot_every, "failure_timeout_ms": 30_000});
+    let config = Config::local(["node0"])?.data_dir(out.join(kind))?.with(keys)?;
+    let config = config.tags("node0", [("zone", "old")])?;
+    let config = match kind {
+        "words" => config.state_machine(|_| Words::default()),
+        "grid" => config.state_machine(|_| Grid::default()),
+        "shared" => config.state_machine(|_| Shared::default()),
+        _ => config.state_machine(|_| Shared::with(Words::default())),
     };
-    let fill = |node: &RaftNode, remote: &Remote, part: &str, level: u32| -> Result<(), BoxError> {
+    let events = config.events();
+    let has_snapshot = || events.try_iter().any(|it| matches!(it, Event::Snapshot { .. }));
+    let node = RaftNode::new(&config, "node0")?;
+    node.start()?;
+    let remote = Remote::connect(&config)?;
+    let fill = |part: &str| -> Result<(), BoxError> {
         match kind {
-            "words" | "combined" => fill_typed::<Words>(node, part, part.to_string())?,
-            "grid" => fill_typed::<Grid>(node, part, (part.to_string(), 1))?,
+            "words" | "combined" => fill_typed::<Words>(&node, part, part.to_string())?,
+            "grid" => fill_typed::<Grid>(&node, part, (part.to_string(), 1))?,
             _ => {}
         }
         if has_shared {
-            fill_shared(node, remote, part)?;
-        }
-        if has_shared && level == 3 {
-            fill_level_3(node, remote, part)?;
+            fill_shared(&node, &remote, part)?;
+            fill_level_3(&node, &remote, part)?;
+            fill_level_4(&node, &remote, part)?;
         }
         Ok(())
     };
 
-    let (mut node, mut remote, mut has_snapshot) = start(levels[0])?;
-    fill(&node, &remote, "snapshot", levels[0])?;
-    if levels[1] != levels[0] {
-        if has_snapshot() {
-            return Ok(false);
-        }
-        // The next node starts with a copy, as on another host.
-        node.stop();
-        fs::create_dir_all(data_dir(levels[1]).join("node0"))?;
-        for file in fs::read_dir(data_dir(levels[0]).join("node0"))?.flatten() {
-            fs::copy(file.path(), data_dir(levels[1]).join("node0").join(file.file_name()))?;
-        }
-        (node, remote, has_snapshot) = start(levels[1])?;
-    }
+    fill("snapshot")?;
     if has_snapshot() {
         return Ok(false);
     }
@@ -230,9 +247,9 @@ fn try_write(out: &Path, kind: &str, levels: [u32; 2]) -> Result<bool, BoxError>
         }
         thread::sleep(Duration::from_millis(20));
     }
-    fill(&node, &remote, "log", levels[1])?;
+    fill("log")?;
     // The files are those of a crash: the node has given up nothing.
-    describe(&data_dir(levels[1]).join("node0"), &out.join(kind))?;
+    describe(&out.join(kind).join("node0"), &out.join(kind))?;
     if has_snapshot() {
         return Ok(false);
     }
@@ -243,21 +260,12 @@ fn try_write(out: &Path, kind: &str, levels: [u32; 2]) -> Result<bool, BoxError>
     Ok(true)
 }
 
-fn write(out: &Path, kind: &str, levels: [u32; 2]) -> Result<(), BoxError> {
-    while !try_write(out, kind, levels)? {
-        fs::remove_dir_all(out.join(kind))?;
-    }
-    Ok(())
-}
-
 fn main() -> Result<(), BoxError> {
-    let out = Path::new(&env::args().nth(1).ok_or("no directory")?).to_path_buf();
-    for level in 1..=3 {
-        for kind in ["words", "grid", "shared", "combined"] {
-            if (level, kind) != (1, "grid") {
-                write(&out.join(format!("level_{level}")), kind, [level; 2])?;
-            }
+    let out = Path::new(&env::args().nth(1).ok_or("no directory")?).join("level_4");
+    for kind in ["words", "grid", "shared", "combined"] {
+        while !try_write(&out, kind)? {
+            fs::remove_dir_all(out.join(kind))?;
         }
     }
-    write(&out.join("level_2_to_3"), "combined", [2, 3])
+    Ok(())
 }

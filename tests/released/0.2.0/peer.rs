@@ -1,5 +1,5 @@
 //! A node or a remote client for the test of clients in a rolling upgrade. It uses only the items
-//! of release c8accdd7, so that `.ci/build-release` can also build it with that one.
+//! of release bf8b7c41, so that `.ci/build-release` can also build it with that one.
 //!
 //! `KONTIKI_CONFIG` is the config file, and `KONTIKI_PEER` is the name. A name that is not in the
 //! file makes it a client. It ends with its standard input. A client appends a line to the file
@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::Duration;
 use std::{env, io, process, thread};
 
-use kontiki::shared::{Shared, SharedClient};
+use kontiki::shared::{JobState, Shared, SharedClient};
 use kontiki::{BoxError, Client, Config, Entry, Event, Fatal, RaftNode, Remote, Replicated};
 use serde::{Deserialize, Serialize};
 
@@ -90,7 +90,7 @@ fn work(shared: &SharedClient, name: &str) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Holds a lock, a key and watches, and always has commands pending. After each line of input, it
+/// Holds a lock, a key, a shard and watches, and always has commands pending. After each line of input, it
 /// prints `checked` when all of them have proved to work.
 fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
     let (sender, lines) = mpsc::channel();
@@ -105,6 +105,10 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
     idle.push_after(DAY, &1).wait()?;
     idle.push(&2).wait()?;
     drop(idle.take().wait()?);
+    let delayed = idle.push(&3).wait()?;
+    shared.queue::<u8>(format!("{name} idle")).take().wait()?.retry_after(DAY, "later").wait()?;
+    let shards = shared.shards(name, 1);
+    let shard = shards.acquire().wait()?;
     let (worker_client, worker_name) = (shared.clone(), name.to_string());
     let worker = thread::spawn(move || {
         if let Err(error) = work(&worker_client, &worker_name) {
@@ -135,6 +139,10 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
             assert_eq!((owner.token, owner.value()?), (guard.token(), Some([7])));
             assert!(guard.is_held() && held_key.is_held());
             assert_eq!(idle.set_aside().wait()?[0].value::<u8>()?, 2);
+            let jobs = idle.jobs(JobState::Delayed, delayed - 1).wait()?;
+            assert_eq!(jobs[0].error.as_deref(), Some("later"));
+            assert!(!shard.is_wanted_back());
+            assert!(shared.map("clients").try_hold(name, &false).wait()?.is_none());
             println!("checked after {answered} commands");
         }
     }

@@ -1,9 +1,9 @@
-//! Uses the commands, flags, JSON output and exit codes of the program `kontiki` of release c8accdd7.
+//! Uses the commands, flags, JSON output and exit codes of the program `kontiki` of release bf8b7c41.
 //! It passes with that program and with every later one, so never weaken it. Texts for people may
 //! change, and are not checked.
 //!
 //! The nodes always run this build. With `KONTIKI_RELEASES`, each test also runs the program of that
-//! release, and thus its remote client.
+//! release, and thus its remote client. Without it, each test reports that it skips this part.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -322,5 +322,39 @@ fn queues_owners_and_the_list() {
             &site.json("get map --prefix web/", 0),
             json!({"key": "web/a", "value": 1}),
         );
+    }
+}
+
+#[test]
+fn texts_prefixes_imports_and_times_to_live() {
+    for site in sites() {
+        let _nodes = site.init(&["a"]);
+        let version = site.json("put map web/a words --text", 0);
+        assert_eq!(site.run("get map web/a --raw", 0), "words");
+        site.run("renew map web/a --ttl 86400", 0);
+        site.run("renew map missing --ttl 86400", 4);
+        site.with_input("import copy", &site.run("get map", 0));
+        let copy = site.json("get copy web/a", 0);
+        assert!(copy["value"] == "words" && copy["ttl"].as_f64() > Some(80_000.0), "{copy}");
+        assert_includes(&site.first_lines("watch map --mark-ends", 3)[2], json!({"end": true}));
+        site.run("delete map web/a --if-version 1", 4);
+        site.run(&format!("delete map web/a --if-version {version}"), 0);
+        assert_eq!(site.run("delete copy --prefix web/", 0), "1\n");
+    }
+}
+
+#[test]
+fn the_ids_of_jobs_and_the_times_of_locks() {
+    for site in sites() {
+        let _nodes = site.init(&["a"]);
+        let id = site.json("push jobs [1]", 0);
+        let job = json!({"id": id, "state": "waiting", "attempts": 0});
+        assert_includes(&site.json("jobs jobs --json", 0), job);
+        site.run("push jobs [2] --after 86400", 0);
+        site.run(&format!("cancel jobs {id}"), 0);
+        site.run(&format!("cancel jobs {id}"), 4);
+        assert_eq!(site.run("clear jobs --yes", 0), "1\n");
+        site.run("lock job --lease 60 --at-most 0.1 -- sleep 60", 122);
+        site.run("lock job --lease 60 --at-least 0.1 --leave-background -- true", 0);
     }
 }
