@@ -130,7 +130,7 @@ pub trait Replicated: Restorable + Send + 'static {
     ///
     /// By default, the answer is the whole state, also with integers of more than 64 bits. If your own
     /// [`save_snapshot`](Restorable::save_snapshot) does not return JSON, the default is an error. Each
-    /// query then saves the state in vain, so implement this function for a large state.
+    /// query still saves the state first, so implement this function for a large state.
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
         let _ = query;
         let explain = |error: BoxError| {

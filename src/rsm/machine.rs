@@ -21,6 +21,7 @@ use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
 use crate::threads::callback_guard::{Callback, CallbackMonitor};
 use crate::threads::program_log::{self, Fields};
+use crate::types::encoding::json::has_wide_integer;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Term};
 use crate::types::liveness::LivenessChange;
@@ -276,8 +277,7 @@ impl MachineHost {
     pub(crate) fn query(&self, query: &[u8], at: (Index, Term)) -> Option<RequestResult> {
         let machine = self.machine.as_ref()?;
         let read = || {
-            let query = serde_json::from_slice(query)
-                .map_err(|error| format!("the query is not valid JSON: {error}"))?;
+            let query = parse_query(query)?;
             let _call = self.monitor.enter(Callback::Query, at.0.0);
             machine.read(&query, false, Internal(()))
         };
@@ -294,8 +294,7 @@ impl MachineHost {
     ) -> Option<RequestResult> {
         let machine = self.machine.as_ref()?;
         let _call = self.monitor.enter(Callback::Query, at.0.0);
-        let parsed = serde_json::from_slice(query).map_err(BoxError::from);
-        match parsed.and_then(|query| machine.read(&query, true, Internal(()))) {
+        match parse_query(query).and_then(|query| machine.read(&query, true, Internal(()))) {
             Ok(Ok(answer)) => Some(Ok(reply(at, answer))),
             Ok(Err(topic)) => {
                 self.watches.add(topic, number, query);
@@ -432,6 +431,13 @@ impl MachineHost {
 
 pub(super) fn reply((index, term): (Index, Term), output: Output) -> RawReply {
     RawReply::new(index.0, term.0, Some(output))
+}
+
+fn parse_query(json: &[u8]) -> Result<Value, BoxError> {
+    if has_wide_integer(json) {
+        return Err("the query has an integer of more than 64 bits; send it as a text".into());
+    }
+    serde_json::from_slice(json).map_err(|it| format!("the query is not valid JSON: {it}").into())
 }
 
 fn invalid(error: BoxError) -> RequestError {

@@ -7,7 +7,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::assert_contains;
-use crate::common::{ask, until_some};
+use crate::common::{ask, request_error, until_some};
 use crate::shared::Site;
 
 /// An `f64` rounds this number to 2.5e19.
@@ -106,6 +106,14 @@ fn a_query_returns_a_state_with_integers_of_128_bits() {
     assert_eq!(site.run("query", 0), format!("{WIDE}\n"));
     assert_eq!(ask(&site.node, Request::query(&())).parse::<u128>().expect("a number"), WIDE);
     assert_eq!(Client::<Balance>::new(&site.node).watch(&()).wait(), Ok(WIDE));
+}
+
+#[test]
+fn a_query_with_an_integer_of_128_bits_is_refused() {
+    let site = Site::with(json!({}), |config| config.state_machine(|_| Balance(0)));
+    for request in [Request::query(&WIDE), Request::local(&[WIDE]), Request::watch(&WIDE)] {
+        assert_contains(&request_error(&site.node, request).to_string(), "more than 64 bits");
+    }
 }
 
 #[test]

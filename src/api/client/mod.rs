@@ -209,6 +209,9 @@ impl Request {
     /// linearizable read: its result reflects everything that was committed before the request. It
     /// adds nothing to the log. Without a state machine, it returns the newest committed value. See
     /// [`Config::state_machine`](crate::Config::state_machine) for an example.
+    ///
+    /// The state machine receives a `Value`, so a query with an integer of more than 64 bits ends with
+    /// [`RequestError::Invalid`].
     pub fn query<T: Serialize + ?Sized>(query: &T) -> Request {
         Request::read(query, false)
     }
