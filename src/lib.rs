@@ -218,6 +218,7 @@ pub use runtime::migrate::{Migration, migrate};
 pub use runtime::node::RaftNode;
 pub use runtime::remote::Remote;
 pub use runtime::typed_client::{Client, Endpoint, PendingReply};
+pub use storage::failed_commands::skip;
 pub use storage::inspect;
 pub use types::membership::address::NodeAddress;
 

@@ -65,8 +65,8 @@ impl std::error::Error for Undecodable {}
 /// `panic = "abort"`. The next call to the node returns an error with the name of the function and
 /// the index of the entry. It omits the value, which may be secret. All nodes apply the same entry,
 /// and apply it again after each restart. Therefore an `apply` that panics stops the whole cluster,
-/// until you deploy a version of the program that accepts this entry. For an invalid command,
-/// return a value that describes the error instead.
+/// until you deploy a version of the program that accepts this entry, or [`skip`](crate::skip) it.
+/// For an invalid command, return a value that describes the error instead.
 ///
 /// # Slow state machines
 ///

@@ -194,6 +194,14 @@ impl MachineHost {
         NotApplied::Skipped(Output::Error(error.to_string()))
     }
 
+    /// Logs that an operator has skipped this command, and returns its reply.
+    #[cold]
+    pub(super) fn on_operator_skip(&self, index: Index) -> Output {
+        let text = format!("an operator has skipped the command at entry {index}");
+        self.log(Level::Warn, format_args!("{text}"), Some(index.0));
+        Output::Error(text)
+    }
+
     #[inline]
     pub(super) fn call_commit_hooks(&self, entry: &Entry) {
         if !self.commit_hooks.is_empty() {

@@ -171,6 +171,8 @@ pub(crate) struct ReplicatedState {
     comparison: Option<Arc<Comparison>>,
     /// The first skipped command that no snapshot covers.
     unsaved_skip: Option<Index>,
+    /// The commands that an operator skips on all nodes (`kontiki skip`). They are no faults.
+    pub(crate) operator_skips: Vec<(Index, Term)>,
     /// The index of the last snapshot, and the faults in it.
     last_snapshot: (Index, StateFaults),
     limits: ReplyLimits,
@@ -210,6 +212,7 @@ impl ReplicatedState {
             cluster_created_us: 0,
             comparison: None,
             unsaved_skip: None,
+            operator_skips: Vec::new(),
             last_snapshot: Default::default(),
             limits: limits.clone(),
         }
@@ -252,6 +255,10 @@ impl ReplicatedState {
         let Some(new) = self.state.admit(payload, command, level, &self.own, outcomes) else {
             return;
         };
+        if self.operator_skips.contains(&(self.state.applied, self.state.term)) {
+            let reply = self.machine.on_operator_skip(self.state.applied);
+            return self.state.complete(new, command, Some(reply), outcomes);
+        }
         let entry = self.state.newest.as_mut().expect("the command was admitted");
         entry.set_cluster_created(self.cluster_created_us);
         let output = match self.machine.apply(entry, command.is_checked) {
@@ -359,12 +366,15 @@ impl ReplicatedState {
     ///
     /// - The state machine has stored an index after a skipped command.
     /// - The last snapshot covers the start of a comparison, but not its verdict.
+    ///
+    /// A snapshot also follows a command that an operator skips, because a new member would apply it.
     fn needs_snapshot(&self) -> bool {
         let (saved_at, saved) = self.last_snapshot;
         let verdict =
             self.state.faults.diverged_at.filter(|index| Some(*index) != saved.diverged_at);
         self.unsaved_skip.is_some_and(|index| self.machine.stored() >= index)
             || verdict.is_some_and(|index| index <= saved_at)
+            || self.operator_skips.iter().any(|(it, _)| saved_at < *it && *it <= self.state.applied)
     }
 
     /// Returns the pieces of a snapshot of the current state, without that of the state machine.

@@ -25,11 +25,11 @@ use crate::api::inner_ticks;
 use crate::engine::{self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, UnreportedResults};
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
-use crate::storage::{OsFiles, SnapshotWriter};
-use crate::threads::callback_guard::{self, CallbackInProgress, CallbackMonitor};
+use crate::storage::{OsFiles, SnapshotWriter, failed_commands};
+use crate::threads::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
 use crate::threads::program_log::MACHINE_THREAD;
 use crate::types::encoding::output::Output;
-use crate::types::ids::Time;
+use crate::types::ids::{Index, Time};
 
 use super::slow_callbacks::SlowCallbacks;
 use super::stopwatch::Stopwatch;
@@ -286,8 +286,18 @@ impl Worker {
         if has_entries {
             mailbox.recorder.apply_time.record(duration_us);
         }
+        let call = rsm.machine.monitor().last_call();
+        let record_failure = |reason: String| match (&snapshot_writer, call.callback) {
+            (Some(writer), Callback::Apply | Callback::OnCommit) => {
+                failed_commands::record_failure(writer.files(), Index(call.index), &reason)
+            }
+            _ => reason,
+        };
         match outcome {
             Ok(Some(mut result)) => {
+                if rsm.machine.failure().is_some() {
+                    result.failure = result.failure.map(record_failure);
+                }
                 result.duration_us = duration_us - reported_at.as_micros() as u64;
                 if let Some(Ok(pending)) = result.snapshot.take_if(|snapshot| snapshot.is_ok()) {
                     // The engine requests one snapshot at a time, so the last thread has finished.
@@ -322,8 +332,9 @@ impl Worker {
             Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
                 let message = callback_guard::panic_message(&*panic);
-                let CallbackInProgress { callback, index, .. } = rsm.machine.monitor().last_call();
-                JobEnd::Panicked(format!("{callback} panicked at entry {index}: {message}"))
+                let CallbackInProgress { callback, index, .. } = call;
+                let reason = format!("{callback} panicked at entry {index}: {message}");
+                JobEnd::Panicked(record_failure(reason))
             }
         }
     }
@@ -388,7 +399,7 @@ mod tests {
     use crate::api::config::Config;
     use crate::runtime::testing::{NoState, mailbox};
     use crate::types::encoding::command_buf::CommandBuf;
-    use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Term};
+    use crate::types::ids::{BootId, NodeId, NodeInstance, Term};
     use crate::types::log_entry::LogEntry;
     use crate::types::log_entry::Payload;
     use crate::types::operation;

@@ -33,7 +33,7 @@ use crate::rsm::ReplicatedState;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
-use crate::storage::{Contradiction, OsFiles, Wal, detach};
+use crate::storage::{Contradiction, OsFiles, Wal, detach, failed_commands};
 use crate::threads::spin_wait::SpinWait;
 use crate::threads::yielding::try_yield;
 use crate::transport::datagram_batch::DatagramBatch;
@@ -134,13 +134,14 @@ impl<'a> EventLoop<'a> {
         let machine_kind = state_machine.as_deref().map(kind_of);
         let check = state_machine.as_ref().and_then(|it| it.command_check(Internal(())));
         let has_callbacks = state_machine.is_some() || !commit_hooks.is_empty();
-        let rsm =
+        let mut rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
-        if let Some(saved) = saved.as_ref().filter(|_| wal.is_some()) {
+        let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
+        if let Some((saved, writer)) = saved.as_ref().zip(snapshot_writer.as_ref()) {
             check_machine_index(rsm.machine.contains(), saved)?;
+            rsm.operator_skips = failed_commands::prepare_start(writer.files(), saved)?;
         }
         let (applier, apply_thread) = if has_callbacks {
-            let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
             let inline_limit = Duration::from_micros(config.settings().inline_apply_us);
             let applier = Applier::elsewhere(&rsm);
             (applier, Some(ApplyThread::spawn(mailbox, rsm, snapshot_writer, inline_limit)?))

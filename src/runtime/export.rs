@@ -18,7 +18,9 @@ use crate::api::error::{Error, retry_interrupted};
 use crate::raft::PersistedState;
 use crate::runtime;
 use crate::storage::detach::{self, detach, write_export};
+use crate::storage::failed_commands::{mark_skipped, read_skipped};
 use crate::storage::{self, OsFiles};
+use crate::types::ids::{Index, Term};
 
 /// The result of [`export`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,12 +126,15 @@ impl fmt::Display for Export {
 pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Error> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let name = check_destination(to)?;
-    export_state(storage::read_state(from)?, from, to, &name)
+    let state = storage::read_state(from)?;
+    let skipped = read_skipped(from, &state)?;
+    export_state(state, &skipped, from, to, &name)
 }
 
 /// Writes the directory `to` for the node `name`. `from` is the origin of the state, for errors.
 pub(super) fn export_state(
     state: PersistedState,
+    skipped: &[(Index, Term)],
     from: &Path,
     to: &Path,
     name: &str,
@@ -152,7 +157,10 @@ pub(super) fn export_state(
     let files = create_empty(&incomplete)?;
     // The lock ends with the last clone. Windows cannot rename a directory while a file in it is open.
     let lock = cfg!(unix).then(|| files.clone());
-    let result = write_export(files, name, new_state).and_then(|()| publish(&incomplete, to));
+    let result = mark_skipped(&files, skipped)
+        .map_err(Error::from)
+        .and_then(|()| write_export(files, name, new_state))
+        .and_then(|()| publish(&incomplete, to));
     if result.is_err() {
         let _ = std::fs::remove_dir_all(&incomplete);
     }
@@ -227,7 +235,7 @@ mod tests {
 
     use super::*;
     use crate::raft::{HardState, PersistedState};
-    use crate::types::ids::{ClusterId, Index, NodeId, Term};
+    use crate::types::ids::{ClusterId, NodeId};
     use crate::types::log_entry::{LogEntry, Payload};
 
     /// Another user can create such a link if the parent directory is shared.

@@ -21,6 +21,7 @@ use crate::types::snapshot::Snapshot;
 
 use super::error::StorageError;
 use super::exported::{self, ExportStage};
+use super::failed_commands::{self, FailedCommands};
 use super::file_names::{self, NODE_FILE};
 use super::format::{
     Contradiction, FormatError, Manifest, Origin, SegmentHead, SnapshotHead, decode_mark,
@@ -38,7 +39,8 @@ use super::{node_file, obsolete, snapshots};
 /// Describes the files in the directory of a node (`<data_dir>/<name>/`) as text. A summary
 /// comes first. The details follow after an empty line: each file, each record
 /// with its position, indexes, terms and votes, each snapshot, and any damage with its remedy.
-/// Returns whether a node could start with the files.
+/// Returns whether a node could start with the files. The result is also `false` if its last run has
+/// failed at a command, until it starts again or you [`skip`](crate::skip) the command.
 ///
 /// The text is meant for people and may change between versions. The function only reads and takes
 /// no lock, so it can be used for damaged directories and for running nodes. The log of a running
@@ -90,7 +92,7 @@ pub fn inspect_summary(dir: impl AsRef<Path>, out: &mut impl io::Write) -> io::R
     let files = ReadOnlyDir(dir.to_path_buf());
     let start = Start::predict(&files)?;
     write_summary(&files, &start, out)?;
-    Ok(start.error.is_none())
+    Ok(start.succeeds())
 }
 
 /// The result that a start of the node would have.
@@ -101,9 +103,14 @@ struct Start {
     /// Describes the start with an export, or with files that contain no usable log.
     note: Option<&'static str>,
     error: Option<StorageError>,
+    commands: FailedCommands,
 }
 
 impl Start {
+    fn succeeds(&self) -> bool {
+        self.error.is_none() && self.commands.failure.is_none()
+    }
+
     fn predict<F: ReadFiles>(files: &F) -> io::Result<Start> {
         let only = |note| Ok(Start { note: Some(note), ..Start::default() });
         if obsolete::has_marker(files)? {
@@ -123,11 +130,16 @@ impl Start {
         };
         match recovery::read_running(files) {
             Ok(Some(recovered)) => {
-                let error = node_file::check_contradiction(files, &recovered.manifest).err();
-                Ok(Start { recovered: Some(recovered), note, error })
+                let checked = node_file::check_contradiction(files, &recovered.manifest)
+                    .and_then(|()| FailedCommands::read(files, &recovered.saved));
+                let start = Start { recovered: Some(recovered), note, ..Start::default() };
+                Ok(match checked {
+                    Ok(commands) => Start { commands, ..start },
+                    Err(error) => Start { error: Some(error), ..start },
+                })
             }
             Ok(None) => only("a start would create a new log"),
-            Err(error) => Ok(Start { recovered: None, note, error: Some(error) }),
+            Err(error) => Ok(Start { note, error: Some(error), ..Start::default() }),
         }
     }
 }
@@ -158,10 +170,26 @@ fn write_summary<F: ReadFiles>(
         None => node_name(files),
     };
     write_field("node:", &name, out)?;
-    write_field("can start:", if start.error.is_none() { "yes" } else { "no" }, out)?;
+    let FailedCommands { failure, skipped } = &start.commands;
+    let verdict = match (&start.error, failure) {
+        (Some(_), _) => "no".to_string(),
+        (None, Some((index, _))) => format!("only if it no longer fails at entry {index}"),
+        (None, None) => "yes".to_string(),
+    };
+    write_field("can start:", verdict, out)?;
     if let Some(RecoveredDir { saved, messages, .. }) = &start.recovered {
         write_state(&name, saved, out)?;
         messages.iter().try_for_each(|message| write_field("at start:", message, out))?;
+    }
+    for (index, _) in skipped {
+        write_field("at start:", format_args!("skips the command at entry {index}"), out)?;
+    }
+    if let Some((index, reason)) = failure {
+        write_field(
+            "problem:",
+            format_args!("{reason}. {}", failed_commands::remedy(*index)),
+            out,
+        )?;
     }
     start.note.iter().try_for_each(|note| write_field("note:", note, out))?;
     start.error.iter().try_for_each(|error| write_field("problem:", error, out))
@@ -240,7 +268,7 @@ pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
         )?;
     }
     write_start_result(&start, out)?;
-    Ok(start.error.is_none())
+    Ok(start.succeeds())
 }
 
 fn write_head_error(error: FormatError, out: &mut dyn io::Write) -> io::Result<()> {

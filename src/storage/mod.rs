@@ -24,6 +24,8 @@
 //! | `log-<number>` | a segment of the write-ahead log (WAL) |
 //! | `snapshot-<index>-<term>` | the snapshot that ends with this entry |
 //! | `*.new` | one of these files, not completely written; removed at the next start, unless it is a snapshot that the leader was sending |
+//! | `failed-<index>` | why the state machine has failed at this command; removed at the next start |
+//! | `skip-<index>-<term>` | empty; the node skips this command |
 //! | `obsolete-*` | the files of an obsolete log (module `obsolete`) |
 //! | `obsolete.renaming` | exists while these files are being renamed |
 //! | `restoring-*`, `restored-<node id>` | a copy with other ids that replaces an export |
@@ -112,6 +114,7 @@
 //! - `snapshots` reads, saves and chooses snapshots. `snapshot_file` writes their files, and
 //!   `checked_file` detects damage while they are in use.
 //! - `detach` and `exported` create and start an export. `obsolete` renames an obsolete log.
+//! - `failed_commands` records a command that has stopped the node, and those that it skips.
 //! - `legacy` converts the files of the first release.
 //! - `inspect` describes all files as text. `error` and `file_error` describe failures.
 //! - `fs` is the interface to the files, with implementations for the operating system (`os_fs`,
@@ -124,6 +127,7 @@ mod counting_fs;
 pub(crate) mod detach;
 pub(crate) mod error;
 pub(crate) mod exported;
+pub(crate) mod failed_commands;
 mod file_error;
 pub(crate) mod file_names;
 pub(crate) mod format;

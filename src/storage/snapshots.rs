@@ -41,6 +41,11 @@ impl<F: FileSystem> SnapshotWriter<F> {
         SnapshotWriter { files, node_id, block_bytes }
     }
 
+    /// Returns the directory of the node.
+    pub(crate) fn files(&self) -> &F {
+        &self.files
+    }
+
     /// Creates a file for a snapshot that this node takes after the given entry. When it is
     /// complete, `save` has to be called.
     pub(crate) fn create(&self, at: (Index, Term)) -> io::Result<SnapshotFile<F>> {

@@ -86,7 +86,13 @@ pub fn inspect(directories: &[PathBuf], is_detailed: bool) -> Outcome {
     match invalid.is_empty() {
         true => Ok(()),
         false => {
-            Err(Failure::ProblemFound(format!("no node can start with {}", invalid.join(", "))))
+            Err(Failure::ProblemFound(format!("a start would fail with {}", invalid.join(", "))))
         }
     }
+}
+
+pub fn skip(directory: &Path, index: u64) -> Outcome {
+    kontiki::skip(directory, index)?;
+    print(format!("{}: the node skips the command at entry {index}", directory.display()))?;
+    print("Do the same for each other node, or their states will differ. Then start the nodes")
 }

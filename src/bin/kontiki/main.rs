@@ -255,6 +255,8 @@ enum Command {
         #[arg(long)]
         all: bool,
     },
+    /// Make a stopped node skip a command at which all nodes fail. Run it for each node
+    Skip { directory: PathBuf, index: u64 },
     /// Copy the directory of a node with its whole log, also if the cluster has no majority
     Export {
         from: PathBuf,
@@ -337,6 +339,7 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
             files::restore(&Config::load(file()?)?, &backup, &name, without_state)
         }
         Command::Inspect { directories, all } => files::inspect(&directories, all),
+        Command::Skip { directory, index } => files::skip(&directory, index),
         Command::Export { from, to, without_state } => files::export(&from, &to, without_state),
         Command::Migrate { directory } => print(kontiki::migrate(directory)?),
         Command::Keygen { file: path } => setup::keygen(&path),

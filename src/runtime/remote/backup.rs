@@ -93,7 +93,7 @@ impl Download {
             log: Log::with_base(id.index, id.term),
             snapshot: Some(snapshot),
         };
-        export_state(state, &dir.path, &to, name)
+        export_state(state, &[], &dir.path, &to, name)
     }
 }
 
