@@ -305,6 +305,8 @@ fn simulated_code_does_not_depend_on_the_system() {
     let words = ["size_of", "_ne_bytes", ".cbrt(", ".exp(", ".ln(", ".powf(", ".powi("];
     let mut found = lines_with("src", &words);
     found.retain(|line| !line.contains("assert!(size_of") && !line.contains("fuzz"));
+    // This size only decides where errors are printed.
+    found.retain(|line| !line.contains("size_of_val(log::logger())"));
     assert!(found.is_empty(), "a simulation depends on the system:\n{}", found.join("\n"));
 }
 
