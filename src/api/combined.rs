@@ -27,6 +27,9 @@ use crate::types::encoding::output::Output;
 const MARK: &[u8] = b"\xc1\xc1kontiki.combined.1";
 
 /// A state machine that can share a cluster with another one. See [`Combined`].
+///
+/// If it has no [`digest`](Replicated::digest) and its own snapshot format, equal states must have
+/// equal snapshots, because the nodes compare them.
 pub trait Extension: Replicated + Default {
     /// The name of the extension. Each of its commands and queries must be a JSON object with only
     /// this key. An encoded command starts with `{"NAME":`, without spaces.

@@ -345,6 +345,9 @@ impl fmt::Debug for RequestError {
 /// The reason with which a removed node refuses requests. Remote clients of all releases get this
 /// text, and recognize it.
 pub(crate) const NODE_WAS_REMOVED: &str = "this node was removed from its cluster";
+/// The reason why a node with `Health::Diverged` refuses a request. Remote clients recognize it.
+pub(crate) const STATE_HAS_DIVERGED: &str = "the state of this node differs from that of other \
+     nodes; `kontiki compare` names them, and the log of the node has the remedy";
 
 /// The writes that have failed although nobody has read their results, or that were still pending at
 /// the [end of their client](crate::guide::requests#results-that-nobody-reads).

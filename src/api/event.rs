@@ -136,7 +136,7 @@ pub enum Event {
         /// Whether the leader sent the snapshot.
         received: bool,
     },
-    /// The state of the node differs from that of the majority
+    /// The state of the node differs from that of other voters
     /// ([`Health::Diverged`](crate::Health::Diverged)). Reported again after a restart.
     #[non_exhaustive]
     Diverged {

@@ -57,9 +57,9 @@ pub enum Health {
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
     Busy,
-    /// The state of the node differs from that of a majority of the voters
-    /// ([`Request::compare_states`](crate::Request::compare_states)). The node still votes and
-    /// answers requests, but hands over the leadership. See
+    /// The state of the node differs from that of a majority of the voters, or from another voter if
+    /// no state has a majority. The node still votes, but refuses commands and queries, and hands over
+    /// the leadership. See
     /// [`guide::state_machines`](crate::guide::state_machines#comparing-the-states).
     #[non_exhaustive]
     Diverged {
@@ -274,7 +274,7 @@ impl fmt::Display for Health {
             }
             Health::Busy => f.write_str("busy: the state machine does not answer"),
             Health::Diverged { index } => {
-                write!(f, "diverged: the state differed from the majority at entry {index}")
+                write!(f, "diverged: the state differed from other voters at entry {index}")
             }
             Health::SkippedCommands { until } => {
                 write!(f, "skipped commands that it cannot decode, up to number {until}")

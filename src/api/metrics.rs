@@ -138,7 +138,7 @@ fn status_metrics(status: &Status) -> Vec<Metric> {
         ),
         gauge(
             "kontiki_diverged",
-            "1 if the state of the node differs from that of the majority.",
+            "1 if the state of the node differs from that of other voters.",
             flag(status.details.diverged_at.is_some()),
         ),
         gauge(

@@ -328,10 +328,8 @@ pub trait StateMachine: Any + Send {
     /// the snapshot is saved, old entries that it covers are deleted from the log. Nodes that are far
     /// behind receive the snapshot instead of the log. It can have up to 64 GiB.
     ///
-    /// Also called at each start of the node, before the first entry is applied, so that a
-    /// restarted node can return to the initial state
-    /// ([`Config::state_machine`](crate::Config::state_machine)). This call is omitted if
-    /// [`applied`](StateMachine::applied) returns an index greater than 0.
+    /// Also called for the [initial state](crate::guide::state_machines#the-initial-state), after a
+    /// comparison of the states, and when the node stops.
     ///
     /// # Errors
     ///
@@ -385,7 +383,8 @@ pub trait StateMachine: Any + Send {
     /// # Errors
     ///
     /// After an error of this function or of the view, the log is kept, and the node tries again
-    /// later. When the node stops, the next write or flush of the view fails.
+    /// later. When the node stops, the next write or flush of the view fails, and the node takes a
+    /// last view.
     fn state_view(&self) -> Result<StateView, BoxError> {
         let snapshot = self.snapshot()?;
         Ok(Box::new(move |out| Ok(out.write_all(&snapshot)?)))
@@ -393,7 +392,7 @@ pub trait StateMachine: Any + Send {
 
     /// Returns a hash of the state, for
     /// [`Request::compare_states`](crate::Request::compare_states). Equal states must have the same
-    /// hash on all nodes.
+    /// hash on all nodes, because a node with another one refuses requests.
     ///
     /// By default, returns `None`, and the node hashes the bytes of
     /// [`state_view`](StateMachine::state_view) in another thread. Implement this function if equal
@@ -406,8 +405,8 @@ pub trait StateMachine: Any + Send {
     /// Returns `true` if the state is durable. By default, does nothing and returns `false`.
     ///
     /// The node then deletes its log up to `index` without a snapshot of the state. Therefore
-    /// [`applied`](StateMachine::applied) must return at least this index from then on, also after a
-    /// restart. State and index must be saved atomically. If `applied` returns less, the node logs a
+    /// [`applied`](StateMachine::applied) must return this index or that of a later entry from then
+    /// on, also after a restart. State and index must be saved atomically. Otherwise the node logs a
     /// warning, and keeps its log until it has saved a snapshot of the whole state.
     ///
     /// Called instead of `snapshot`, and as often as for a small state. The
@@ -453,18 +452,17 @@ pub trait StateMachine: Any + Send {
     /// Returns the index of the last applied entry, for a state machine with its own persistent
     /// storage. State machines that start with an empty state return 0, which is the default.
     ///
-    /// Called when the node starts, and after `persist`. At the start, entries up to this index
+    /// Called when the node starts, and after `persist` and `restore`. At the start, entries up to this index
     /// are not applied again, and snapshots
     /// up to this index are not restored. Therefore the index must be saved atomically with the
     /// state. The results of skipped entries are not available any more: see
     /// [`Reply::value_kept`](crate::Reply::value_kept). If the state machine is ahead of the node's
     /// log, it receives no queries until the log has caught up.
     ///
-    /// Keep the log on disk, so that it survives, too. Never keep the state of another cluster, or a
-    /// state that is newer than a restored backup. The state machine would skip entries that it
-    /// has never applied. If the node detects this, it stops, or [`start`](crate::RaftNode::start)
-    /// fails. It cannot detect it if the new log has already reached this index. A follower also
-    /// needs the failure detector for it.
+    /// A node that starts without a log ignores this index, and receives a snapshot. If `restore`
+    /// changes the index, the node skips the entries up to the new one. A node that would create a
+    /// cluster with an index above 0 stops. So does [`start`](crate::RaftNode::start) after the restore
+    /// of a backup that is older than the state.
     ///
     /// With [`persist`](StateMachine::persist), the node rarely needs a snapshot of the state. The
     /// example `kv` in the repository keeps its state in a database (redb).

@@ -17,6 +17,7 @@
 //!    The file may not name these voters.
 //! 6. No voter has `"bootstrap": "never"` in its config.
 //! 7. All voters have a state machine, or none has.
+//! 8. The initial states of the voters are equal, so that the cluster replaces nobody's data.
 //!
 //! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
 //! the file, and the node ids of the voters. Every node that has the record sends it to the
@@ -57,7 +58,7 @@
 //!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
 //!    not elect a leader.
 //!
-//! The proof does not need the time limit in condition 2, nor the conditions 4 to 7.
+//! The proof does not need the time limit in condition 2, nor the conditions 4 to 8.
 //!
 //! # Bootstrap by a majority
 //!
@@ -159,6 +160,8 @@ enum BootstrapStatus {
     Forbidden(Vec<String>),
     /// These voters have a state machine and this node has none, or the other way round.
     MachinesDiffer(Vec<String>),
+    /// These voters have another initial state than this node.
+    StatesDiffer(Vec<String>),
 }
 
 /// Whether a cluster can still elect its first leader, from the view of a voter whose log contains
@@ -188,7 +191,7 @@ pub struct Bootstrap {
     next_wait_log_at: Time,
     /// Whether it was logged that voters are missing for the bootstrap.
     missing_voters: bool,
-    /// Whether it was logged that a config forbids the bootstrap.
+    /// Whether it was logged that a config or an initial state forbids the bootstrap.
     forbidden_bootstrap: bool,
     /// Whether it was logged that this uninitialized node is too old for a cluster.
     unsupported_cluster: bool,
@@ -222,6 +225,7 @@ impl Bootstrap {
             | BootstrapStatus::Missing(_)
             | BootstrapStatus::Forbidden(_)
             | BootstrapStatus::MachinesDiffer(_)
+            | BootstrapStatus::StatesDiffer(_)
             | BootstrapStatus::Remembered(_) => cx.peers.end_round(),
         }
         None
@@ -314,10 +318,11 @@ impl Bootstrap {
         }
     }
 
-    /// Warns once if only a config prevents the bootstrap.
+    /// Warns once if only a config or an initial state prevents the bootstrap.
     fn report_forbidden_bootstrap(&mut self, cx: &mut Context, now: Time) {
+        use BootstrapWait::{ForExistingCluster, ForSameState};
         if !self.forbidden_bootstrap
-            && let Some(wait @ BootstrapWait::ForExistingCluster(_)) = bootstrap_wait(cx, now)
+            && let Some(wait @ (ForExistingCluster(_) | ForSameState(_))) = bootstrap_wait(cx, now)
         {
             self.forbidden_bootstrap = true;
             cx.warn(wait.to_string());
@@ -448,6 +453,7 @@ pub fn bootstrap_wait(cx: &Context, now: Time) -> Option<BootstrapWait> {
         BootstrapStatus::Remembered(names) => Some(BootstrapWait::ForAdmission(names)),
         BootstrapStatus::Forbidden(names) => Some(BootstrapWait::ForExistingCluster(names)),
         BootstrapStatus::MachinesDiffer(names) => Some(BootstrapWait::ForSameMachine(names)),
+        BootstrapStatus::StatesDiffer(names) => Some(BootstrapWait::ForSameState(names)),
         BootstrapStatus::FilesDiffer(names) => Some(waiting_for_same_voters(cx, names)),
     }
 }
@@ -566,6 +572,13 @@ fn status_of_peers(
     });
     if own.voter && !differ.is_empty() {
         return BootstrapStatus::MachinesDiffer(differ);
+    }
+    let differ = peers.names(|peer| {
+        let states = peer.profile.initial_state.zip(settings.initial_state);
+        peer.node.voter && is_ready(peer) && states.is_some_and(|(theirs, own)| theirs != own)
+    });
+    if own.voter && !differ.is_empty() {
+        return BootstrapStatus::StatesDiffer(differ);
     }
     let first = voters()
         .filter(|peer| is_ready(peer))

@@ -41,6 +41,8 @@ pub struct ClusterConfig {
     pub has_machine: bool,
     /// The name of its type, for warnings (`machines`).
     pub machine_kind: Option<String>,
+    /// The digest of its state at the start, if this node may take part in a bootstrap.
+    pub initial_state: Option<u64>,
     /// Decodes the commands of other nodes while this node leads, if commands have a type.
     pub decoder: Option<CommandDecoder>,
     /// A leader hands over to a voter with a higher priority.

@@ -95,7 +95,11 @@ impl Context {
     /// instances or their addresses.
     pub fn update_links(&mut self) {
         self.peers.check();
-        self.raft.environment_mut().reachable = self.peers.verified_nodes().collect();
+        let has_state = |node: &NodeId| self.config.has_machine && !self.machines().differs(*node);
+        let with_state = self.peers.verified_nodes().filter(has_state).collect();
+        let environment = self.raft.environment_mut();
+        environment.reachable = self.peers.verified_nodes().collect();
+        environment.needs_initial_state = with_state;
     }
 
     /// Returns the data of the leader's role, if this node leads `follower` in `term`.
@@ -176,6 +180,7 @@ impl Context {
             bootstrap_by_majority: self.config.bootstrap_by_majority,
             forbids_bootstrap: !self.config.may_bootstrap,
             has_machine: Some(self.config.has_machine),
+            initial_state: self.config.initial_state.filter(|_| self.raft.log().is_empty()),
         }
     }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | Both nodes warn | `peers::handshake` |
 //! | No snapshot is sent between the two, because the receiver could not restore it | `snapshots` |
-//! | Voters that differ create no cluster | `bootstrap` |
+//! | Voters that differ create no cluster, nor do voters with different initial states | `bootstrap` |
 //! | A leader with a state machine gives a node without one no vote, and not the leadership | `members` |
 //! | A voter with a state machine does not elect a node without one | `Machines::blocks` |
 //!

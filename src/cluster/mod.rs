@@ -764,6 +764,8 @@ impl Cluster {
                 self.snapshots.on_snapshot_needed(cx, follower, now)
             }
             RaftEvent::SnapshotInstalled => {
+                // The snapshot replaces the stored state.
+                self.snapshots.set_machine_index(Index(0));
                 self.restore_from_snapshot();
                 self.removal.trace_removal(&mut self.cx);
             }

@@ -4,6 +4,9 @@
 //! A follower gets the latest snapshot of the leader. Each node takes its own snapshots, so a
 //! transfer starts again after a change of the leader.
 //!
+//! The initial state of a state machine may contain data. So a member without a log always starts
+//! with a snapshot, unless it has no state machine.
+//!
 //! # State machines with their own storage
 //!
 //! When the node starts, such a state machine may have applied more entries than the latest
@@ -65,7 +68,7 @@ impl Snapshots {
         needs_snapshot
     }
 
-    /// Records the last entry that the user's state machine had applied before this start.
+    /// Records the last entry of this log that the user's state machine had applied before this start.
     pub fn set_machine_index(&mut self, index: Index) {
         self.machine_index = index;
     }
@@ -86,10 +89,12 @@ impl Snapshots {
     /// Another member may need a snapshot before it can acknowledge any entry. If the latest one is
     /// incomplete or unreadable, the leader has to create another one. This is only possible when
     /// all entries that the state machine has applied are committed.
+    ///
+    /// The first snapshot of a cluster needs the bootstrap record. No log has another first entry.
     fn recover_commit_index(&self, cx: &mut Context) {
-        let is_unsendable =
-            cx.raft.snapshots().latest().is_some() && cx.raft.snapshots().sendable().is_none();
-        let applied = self.machine_index;
+        let is_needed = self.needs_complete_snapshot || cx.raft.snapshots().latest().is_some();
+        let is_unsendable = is_needed && cx.raft.snapshots().sendable().is_none();
+        let applied = self.machine_index.max(Index(1));
         // The state machine cannot have applied an entry of this term before the node started.
         if is_unsendable && cx.raft.leader_state().is_some_and(|it| applied < it.term_start()) {
             cx.raft.restore_commit_index(applied);
@@ -163,6 +168,7 @@ impl Snapshots {
             cx.raft.send_snapshot(node_id, sender, now);
         } else {
             self.needs_complete_snapshot = true;
+            self.recover_commit_index(cx);
         }
     }
 }

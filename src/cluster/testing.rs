@@ -23,6 +23,7 @@ impl ClusterConfig {
             may_bootstrap: true,
             has_machine: false,
             machine_kind: None,
+            initial_state: None,
             decoder: None,
             priority: crate::types::membership::DEFAULT_PRIORITY,
             tags: Default::default(),

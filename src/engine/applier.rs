@@ -63,10 +63,11 @@ pub(crate) struct PendingSnapshot {
 
 impl PendingSnapshot {
     /// Starts a snapshot of the current state.
-    fn new(
+    pub(crate) fn new(
         replica: &mut ReplicatedState,
         request: SnapshotRequest,
-    ) -> Result<PendingSnapshot, BoxError> {
+    ) -> Result<PendingSnapshot, SnapshotFailure> {
+        let failure = |error: BoxError| SnapshotFailure::Machine(error.to_string());
         let SnapshotRequest { at, members, liveness, is_complete } = request;
         assert_eq!(replica.applied(), at.0, "the snapshot would have a wrong index");
         let mut draft = SnapshotDraft::new(at, members, liveness);
@@ -74,12 +75,12 @@ impl PendingSnapshot {
         draft.set_state(replica.encode());
         // If the state machine's own storage were older than a complete snapshot, a restart would
         // restore the whole state.
-        let is_persisted = replica.machine.persist(replica.applied())?;
+        let is_persisted = replica.machine.persist(at.0).map_err(failure)?;
         if is_persisted && !is_complete {
             draft.set_incomplete();
             return Ok(PendingSnapshot { draft, view: None });
         }
-        Ok(PendingSnapshot { view: replica.machine.state_view(at.0)?, draft })
+        Ok(PendingSnapshot { view: replica.machine.state_view(at.0).map_err(failure)?, draft })
     }
 
     /// Writes the snapshot to the sink that `create` returns. `create` receives index and term of
@@ -193,31 +194,35 @@ pub(crate) enum ApplyMode {
 pub(crate) struct Applier {
     mode: ApplyMode,
     state: AppliedState,
-    /// The last entry that the user's state machine had applied before the node started. It is 0 if
-    /// the state machine does not store its state itself.
-    machine_applied_index: Index,
+    /// See `MachineHost::is_foreign`, at the start of the node.
+    was_foreign: bool,
 }
 
 impl Applier {
     /// Creates an applier that applies entries in the engine.
     pub(crate) fn here(replica: ReplicatedState) -> Applier {
-        let machine_applied_index = replica.machine.contains();
-        let (replica, outcomes) = (Box::new(replica), Vec::new());
-        Applier::new(ApplyMode::Here { replica, outcomes }, machine_applied_index)
+        let applier = Applier::elsewhere(&replica);
+        let mode = ApplyMode::Here { replica: Box::new(replica), outcomes: Vec::new() };
+        Applier { mode, ..applier }
     }
 
     /// Creates an applier whose jobs are performed by the thread that owns this replica.
     pub(crate) fn elsewhere(replica: &ReplicatedState) -> Applier {
-        Applier::new(ApplyMode::Elsewhere { busy: false }, replica.machine.contains())
+        let state =
+            AppliedState { machine_index: replica.machine.contains(), ..Default::default() };
+        let was_foreign = replica.machine.is_foreign();
+        Applier { mode: ApplyMode::Elsewhere { busy: false }, state, was_foreign }
     }
 
-    fn new(mode: ApplyMode, machine_applied_index: Index) -> Applier {
-        Applier { mode, state: AppliedState::default(), machine_applied_index }
+    /// Returns whether the node has started with a stored state that may belong to another log.
+    pub(super) fn was_foreign(&self) -> bool {
+        self.was_foreign
     }
 
-    /// Returns the last entry that the user's state machine had applied before the node started.
+    /// Returns the last entry that the user's state machine contained when it was created or
+    /// restored. It is 0 if the state machine does not store its state itself.
     pub(super) fn machine_applied_index(&self) -> Index {
-        self.machine_applied_index
+        self.state.machine_index
     }
 
     /// Returns whether the replicated state belongs to a separate thread.
@@ -392,10 +397,7 @@ fn perform_with<'a>(
         return None;
     }
     let digest = job.needs_digest.then(|| replica.machine_digest().map_err(|it| it.to_string()));
-    let snapshot = job.snapshot.as_deref().cloned().map(|request| {
-        PendingSnapshot::new(replica, request)
-            .map_err(|error| SnapshotFailure::Machine(error.to_string()))
-    });
+    let snapshot = job.snapshot.as_deref().cloned().map(|it| PendingSnapshot::new(replica, it));
     Some(ApplyResult {
         is_finished: true,
         has_used_query_time,

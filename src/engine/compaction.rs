@@ -1,4 +1,4 @@
-//! Takes snapshots and compacts the log, and installs snapshots of the leader.
+//! Takes snapshots and compacts the log.
 //!
 //! ```text
 //!   enough entries ─► a job creates ─┬─ without a disk ──────┬─► the log is compacted
@@ -7,6 +7,14 @@
 //!
 //! A node creates one snapshot at a time. If the next one becomes due in the meantime, it starts
 //! afterwards, even if there are no new entries.
+//!
+//! A node with a state machine also takes a snapshot at these moments:
+//!
+//! | moment | reason |
+//! |---|---|
+//! | before it applies the second entry | A restart must return to the initial state, which may be stored outside of the process |
+//! | after a comparison, with a log on disk | After a crash, a new version of the program applies only recent commands again |
+//! | when it stops | It applies none again, and keeps the replies of a state machine that stores its state itself |
 //!
 //! By default, the number of entries causes at most one snapshot each second. A busy node would
 //! otherwise save dozens, each with all request ids. The first one has no such pause, so a state that
@@ -26,13 +34,10 @@
 
 use std::io;
 
-use bytes::Bytes;
-
 use crate::cluster::wire::outbox::OutboundMessage;
-use crate::types::encoding::snapshot;
+use crate::rsm::ReplicatedState;
 use crate::types::ids::{Index, NodeId, Time};
 use crate::types::limit::Limit;
-use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::{Engine, EngineOutput, Persistence, SnapshotFailure, SnapshotRequest};
@@ -45,6 +50,8 @@ const MAX_LOG_BYTES: Limit<u64> = Limit::new(64 * 1024 * 1024, 2_000..=200_000);
 const LARGE_BYTES: Limit<u64> = Limit::new(1024 * 1024, 0..=10_000);
 /// Time after which a warning is logged if a snapshot has not been created and saved.
 const SLOW_SAVE_US: u64 = 30_000_000;
+/// Minimum time between a snapshot and one after a comparison, as a multiple of its duration.
+const REST_FACTOR: u64 = 100;
 /// Time after which a postponed snapshot for a backup is due again, in microseconds.
 const POSTPONED_US: u64 = 100_000;
 /// Time until the second attempt if a snapshot failed. It doubles with each attempt, because each
@@ -125,13 +132,19 @@ pub(crate) struct Snapshotter {
     stage: SnapshotStage,
     /// Why the state machine has failed to create a snapshot, until it succeeds or is restored.
     machine_failure: Option<String>,
-    /// When the snapshot in progress was requested. `None` after the warning that it is slow.
-    requested_at: Option<Time>,
+    /// When the last snapshot was requested.
+    requested_at: Time,
+    /// Whether this node has warned that it is slow.
+    is_slow: bool,
     /// The last index that was reported in `EngineOutput::trim`. `None` after the start and after a
     /// new snapshot.
     trimmed: Option<Index>,
-    /// A received snapshot that could not be decoded.
-    undecodable: Option<SnapshotMeta>,
+    /// The last comparison that has ended.
+    compared: Index,
+    /// Whether a snapshot is due because of it.
+    follows_comparison: bool,
+    /// A comparison before this time causes no snapshot (`REST_FACTOR`).
+    rests_until: Time,
     /// Counts the snapshots that could not be read from the disk, the last one at `unreadable_at`.
     unreadable_backoff: Backoff,
     unreadable_at: Time,
@@ -181,10 +194,13 @@ impl Snapshotter {
             incomplete_bytes: latest.filter(|it| !it.is_complete).map_or(0, |it| it.id.length),
             stage: SnapshotStage::Idle,
             machine_failure: None,
-            requested_at: None,
+            requested_at: Time(0),
+            is_slow: false,
             // The disk may still contain the log before the latest snapshot.
             trimmed: None,
-            undecodable: None,
+            compared: Index(0),
+            follows_comparison: false,
+            rests_until: Time(0),
             unreadable_backoff: Backoff::default(),
             unreadable_at: Time(0),
         }
@@ -208,12 +224,20 @@ impl Snapshotter {
             snapshot_bytes < LARGE_BYTES.get() || exceeds(self.log_bytes, snapshot_bytes / 2);
         let interval_bytes = self.interval_bytes.unwrap_or(MAX_LOG_BYTES.get().max(snapshot_bytes));
         let is_long = exceeds(self.log_bytes, interval_bytes);
+        let has_reason = has_enough_entries && is_worthwhile || is_long || self.follows_comparison;
         matches!(self.stage, SnapshotStage::Idle)
             && match self.retry_at {
                 Some(retry_at) => now >= retry_at,
                 None if is_needed && now >= self.complete_at => true,
-                None => index > self.covered && (has_enough_entries && is_worthwhile || is_long),
+                None => index > self.covered && has_reason,
             }
+    }
+
+    /// Records the last comparison that has ended.
+    fn on_compared(&mut self, index: Index, now: Time) {
+        if std::mem::replace(&mut self.compared, index) != index {
+            self.follows_comparison = index > self.covered && now >= self.rests_until;
+        }
     }
 
     /// Returns whether a snapshot at `index` can start before it is due.
@@ -248,19 +272,19 @@ impl Snapshotter {
 
     /// Records that a snapshot at `index` was requested.
     pub(crate) fn on_requested(&mut self, index: Index, now: Time) {
-        (self.retry_at, self.requested_at) = (None, Some(now));
+        (self.retry_at, self.requested_at, self.is_slow) = (None, now, false);
         (self.stage, self.requested) = (SnapshotStage::Requested, index);
         self.before_request = (self.covered, self.log_bytes, self.paused_until);
         // The pause keeps the nodes apart, too, so it is longer for a smaller fraction.
         self.paused_until = now.plus(self.pause_us * 16 / self.fraction);
-        (self.covered, self.log_bytes) = (index, 0);
+        (self.covered, self.log_bytes, self.follows_comparison) = (index, 0, false);
     }
 
     /// Returns the index of the snapshot in progress if it has become slow, once per snapshot.
     fn take_slow(&mut self, now: Time) -> Option<Index> {
         let is_running = !matches!(self.stage, SnapshotStage::Idle);
-        self.requested_at.take_if(|at| is_running && now.since(*at) > SLOW_SAVE_US)?;
-        Some(self.requested)
+        let is_slow = is_running && now.since(self.requested_at) > SLOW_SAVE_US;
+        (is_slow && !std::mem::replace(&mut self.is_slow, true)).then_some(self.requested)
     }
 
     /// Records that the last requested snapshot does not exist. Its entries still count for the next
@@ -422,6 +446,8 @@ impl<T> Engine<T> {
         let stage = std::mem::replace(&mut self.snapshotter.stage, SnapshotStage::Idle);
         if let SnapshotStage::Saving(snapshot) = stage {
             self.cluster.compact(*snapshot, now);
+            let duration_us = now.since(self.snapshotter.requested_at);
+            self.snapshotter.rests_until = now.plus(duration_us.saturating_mul(REST_FACTOR));
             // The disk can delete older snapshots now, even if the log still starts at the same
             // index.
             self.snapshotter.trimmed = None;
@@ -436,6 +462,12 @@ impl<T> Engine<T> {
 
     /// Returns the request for a snapshot after `last` has been applied, if one is due.
     pub(super) fn request_snapshot(&mut self, last: Index, now: Time) -> Option<SnapshotRequest> {
+        if self.has_machine
+            && self.persistence == Persistence::Disk
+            && let Some(result) = self.requests.comparisons.last_result()
+        {
+            self.snapshotter.on_compared(result.index, now);
+        }
         let is_needed = self.needs_complete_snapshot();
         let is_postponed =
             || self.cluster.is_sending_latest_snapshot(now) && self.snapshotter.can_postpone();
@@ -447,7 +479,8 @@ impl<T> Engine<T> {
                 self.snapshotter.complete_at = now.plus(POSTPONED_US);
             }
         }
-        let starts_early = self.applier.state().needs_snapshot && self.snapshotter.can_start(last);
+        let is_urgent = self.applier.state().needs_snapshot || self.awaits_first_snapshot();
+        let starts_early = is_urgent && self.snapshotter.can_start(last);
         if !is_due && !starts_early || self.is_machine_ahead_of(last) {
             return None;
         }
@@ -457,103 +490,42 @@ impl<T> Engine<T> {
             // Only relevant if the request fails below. `on_requested` resets it.
             self.snapshotter.retry_at = Some(now.plus(RETRY_US));
         }
-        let members = self.cluster.memberships().at(last).map(|(at, it)| (at, it.clone()))?;
-        let term = self.cluster.raft().log().term_at(last)?;
+        let request = self.snapshot_request_at(last, is_complete)?;
         self.snapshotter.on_requested(last, now);
-        let liveness = self.cluster.liveness_at(last);
-        Some(SnapshotRequest { at: (last, term), members, liveness, is_complete })
+        Some(request)
     }
 
-    /// Installs a received snapshot. If it cannot be decoded, it is dropped.
-    pub(super) fn install(&mut self, id: SnapshotMeta, data: Bytes, now: Time) {
-        match snapshot::open_bytes(id, data) {
-            Ok(snapshot) => {
-                if let Err(error) = self.cluster.install(snapshot, now) {
-                    self.counts.drop_message(error);
-                }
-            }
-            Err(error) => {
-                self.counts.refuse(error);
-                self.report_undecodable(id, error.name());
-            }
-        }
+    fn snapshot_request_at(&self, index: Index, is_complete: bool) -> Option<SnapshotRequest> {
+        let members = self.cluster.memberships().at(index).map(|(at, it)| (at, it.clone()))?;
+        let term = self.cluster.raft().log().term_at(index)?;
+        let liveness = self.cluster.liveness_at(index);
+        Some(SnapshotRequest { at: (index, term), members, liveness, is_complete })
     }
 
-    /// Logs that this node cannot decode a snapshot. The leader sends it again, so each snapshot is
-    /// logged once.
-    fn report_undecodable(&mut self, id: SnapshotMeta, reason: &str) {
-        if self.snapshotter.undecodable.replace(id) != Some(id) {
-            self.cluster.warn(format!(
-                "cannot decode the leader's snapshot at {} ({reason}), so this node does not catch \
-                 up",
-                id.index
-            ));
-        }
+    /// Returns the request for the snapshot of a node that stops, if it needs one. The caller creates
+    /// and saves it, after the last job has ended.
+    pub(crate) fn last_snapshot(&self, replica: &ReplicatedState) -> Option<SnapshotRequest> {
+        let (applied, machine) = (replica.applied(), &replica.machine);
+        let saved = match &self.snapshotter.stage {
+            SnapshotStage::Saving(snapshot) => snapshot.id.index,
+            _ => Index(0),
+        };
+        let is_new = applied > saved.max(self.cluster.raft().snapshots().latest_index());
+        // A log in memory meets no other program, and gives the same replies again.
+        let is_useful = self.persistence == Persistence::Disk || machine.stored() > Index(0);
+        let can_save = machine.failure().is_none() && machine.contains() <= applied;
+        (self.has_machine && is_new && is_useful && can_save)
+            .then(|| self.snapshot_request_at(applied, false))?
     }
 
-    /// Continues a transfer that was interrupted by a restart. The first `stored` bytes of the
-    /// snapshot are on the disk.
-    pub(crate) fn resume_snapshot(&mut self, id: SnapshotMeta, stored: u64) {
-        self.cluster.resume_receiving(id, stored);
-        self.stored_snapshot = Some(id);
-    }
-
-    /// Processes the result of storing a part of this snapshot. Must be called once for each
-    /// part, in order, even if the snapshot was discarded.
-    pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
-        let bytes = self.unstored_parts.pop_front().expect("a part waits for the disk");
-        self.cluster.on_part_stored(bytes);
-        let is_abandoned = self.abandoned_parts > 0;
-        self.abandoned_parts = self.abandoned_parts.saturating_sub(1);
-        if is_abandoned || !self.cluster.is_receiving(id) {
-            return;
-        }
-        match result {
-            Ok(StoredPart::Incomplete) => {}
-            Ok(StoredPart::Complete(snapshot)) => self.received_snapshot = Some(*snapshot),
-            Ok(StoredPart::Invalid(reason)) => {
-                self.abandon_transfer(id);
-                self.report_undecodable(id, reason);
-            }
-            // The caller reports the error.
-            Err(_) => self.abandon_transfer(id),
-        }
-    }
-
-    /// Stops receiving a snapshot. The leader may send the same one again, so the results of the
-    /// parts that still wait for the disk must be ignored.
-    fn abandon_transfer(&mut self, id: SnapshotMeta) {
-        self.cluster.stop_receiving(id);
-        self.abandoned_parts = self.unstored_parts.len();
-    }
-
-    /// Installs the leader's snapshot if it is complete. Then outputs the next part to store, or a
-    /// stored snapshot that is not needed any more. Returns whether a snapshot was complete.
-    pub(super) fn receive_snapshot(&mut self, output: &mut EngineOutput<T>, now: Time) -> bool {
-        let complete = self.received_snapshot.take();
-        let was_complete = complete.is_some();
-        if let Some(snapshot) = complete {
-            let id = snapshot.id;
-            if let Err(error) = self.cluster.install(snapshot, now) {
-                self.counts.drop_message(error);
-            }
-            self.cluster.stop_receiving(id);
-            // The log thread uses the file of an installed snapshot, so this file must not be
-            // discarded.
-            if self.cluster.raft().snapshots().latest().is_some_and(|latest| latest.id == id) {
-                self.stored_snapshot = None;
-            }
-        }
-        if let Some(id) = self.stored_snapshot.take_if(|id| !self.cluster.is_receiving(*id)) {
-            output.discard = Some(id);
-        } else if output.part.is_none() {
-            output.part = self.cluster.take_snapshot_part(self.snapshot_part_bytes);
-            if let Some(part) = &output.part {
-                self.stored_snapshot = Some(part.id);
-                self.unstored_parts.push_back(part.data.len());
-            }
-        }
-        was_complete
+    /// Returns whether the state machine must keep its initial state, because no snapshot contains
+    /// it yet. A state machine that cannot save this state continues, and tries again later.
+    pub(super) fn awaits_first_snapshot(&self) -> bool {
+        self.has_machine
+            && self.applying_index <= Index(1)
+            && self.cluster.raft().snapshots().latest().is_none()
+            && self.applier.machine_applied_index() == Index(0)
+            && self.snapshotter.machine_failure.is_none()
     }
 
     /// Passes a message to the transport. If it contains data of a snapshot on disk, the caller has

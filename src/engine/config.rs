@@ -82,6 +82,7 @@ impl EngineConfig {
                 may_bootstrap: settings.may_bootstrap,
                 has_machine: config.has_state_machine(),
                 machine_kind: None,
+                initial_state: None,
                 decoder: None,
                 priority: node.priority,
                 tags: node.tags.clone(),

@@ -25,11 +25,10 @@
 //! |---|---|
 //! | `requests` | the requests of clients that have not been answered yet |
 //! | `applier`, `pace` | jobs for the state machine, and its speed |
-//! | `compaction` | snapshots: taking, storing, sending and installing them |
+//! | `compaction`, `reception` | the snapshots of this node, and those of the leader |
 //! | `freshness` | the age of the state, for local reads |
 //! | `ticks` | the cluster time |
 //! | `status`, `datagram_counters`, `trace_text` | what the caller publishes and logs |
-//! | `legacy` | the rules during an upgrade |
 //! | `config` | the settings |
 //! | `testing` | accessors for the simulator and for tests |
 
@@ -38,8 +37,8 @@ mod compaction;
 mod config;
 mod datagram_counters;
 mod freshness;
-mod legacy;
 mod pace;
+mod reception;
 pub(crate) mod requests;
 mod status;
 #[cfg(any(test, feature = "sim"))]
@@ -48,6 +47,7 @@ mod ticks;
 mod trace_text;
 
 use std::collections::VecDeque;
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::api::client::{Request, RequestResult, StateQuery};
@@ -77,16 +77,18 @@ use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::operation::Operation;
 use crate::types::rng::Seed;
-use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::snapshot::{Snapshot, SnapshotMeta, StoredPart};
 
 use self::compaction::Snapshotter;
 use self::freshness::{Freshness, LeaderCommit};
 use self::pace::{ApplyPace, PaceChange};
+use self::reception::Reception;
 use self::requests::{PendingRequests, TimeoutCauses};
 use self::ticks::{LeaderView, Ticks};
 
 pub(crate) use self::applier::{
-    Applier, ApplyJob, ApplyResult, SnapshotFailure, SnapshotRequest, UnreportedResults, perform,
+    Applier, ApplyJob, ApplyResult, PendingSnapshot, SnapshotFailure, SnapshotRequest,
+    UnreportedResults, perform,
 };
 pub(crate) use self::compaction::{ChunkResult, read_chunk};
 pub(crate) use self::config::{EngineConfig, Persistence};
@@ -168,15 +170,8 @@ pub(crate) struct Engine<T> {
     /// Committed liveness changes after `applying_index`.
     liveness_changes: VecDeque<LivenessChange>,
     snapshotter: Snapshotter,
-    snapshot_part_bytes: usize,
-    /// The length of each snapshot part that waits for the disk, the oldest first.
-    unstored_parts: VecDeque<usize>,
-    /// How many of the oldest `unstored_parts` belong to transfers that have ended.
-    abandoned_parts: usize,
-    /// A snapshot of the leader that is stored and can be installed.
-    received_snapshot: Option<Snapshot>,
-    /// The leader's snapshot of which some or all parts are stored. `None` after it was installed.
-    stored_snapshot: Option<SnapshotMeta>,
+    reception: Reception,
+    has_machine: bool,
     freshness: Freshness,
     ticks: Ticks,
     accept_skipped_until: u64,
@@ -187,6 +182,8 @@ pub(crate) struct Engine<T> {
     /// The latest time at which this node stops. Set when it starts to transfer its leadership, or
     /// announces its stop.
     stops_at: Option<Time>,
+    /// The end of the log at that moment. A node with a state machine first applies it.
+    stops_after: Index,
     /// Whether this node has announced its stop to the leader.
     has_announced_stop: bool,
 }
@@ -195,6 +192,8 @@ pub(crate) struct Engine<T> {
 const _: () = assert!(MAX_LONG_BYTES >= 2 * (MAX_VALUE_BYTES + 4096));
 /// Maximum number of rounds in a flush. After that, the datagrams must be sent.
 const MAX_FLUSH_ROUNDS: Limit<usize> = Limit::new(8, 1..=2);
+/// Time for which a follower that stops waits for its last entries to be applied, in microseconds.
+const LAST_ENTRIES_US: u64 = 100_000;
 /// Maximum number of entries in a job. More of them would delay heartbeats.
 const MAX_JOB_ENTRIES: Limit<u64> = Limit::new(4096, 1..=8);
 /// Maximum number of bytes that the event loop decodes in a job for local queries, and again for
@@ -216,8 +215,12 @@ impl<T> Engine<T> {
         let own_address = own_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
         let retry_interval_us = config.cluster.raft.heartbeat_us * 2;
         let election_timeout_us = config.cluster.raft.election_timeout_us.0;
+        let has_machine = config.cluster.has_machine;
         let mut cluster = Cluster::new(config.cluster, state, boot_id, seed, now);
-        cluster.set_machine_index(applier.machine_applied_index());
+        let is_replaced = applier.was_foreign() && cluster.raft().snapshots().sendable().is_some();
+        if !is_replaced {
+            cluster.set_machine_index(applier.machine_applied_index());
+        }
         let sealer = DatagramSealer::new(config.secrets.as_ref(), cluster.raft().me());
         let transport = Transport::new(
             cluster.raft().me(),
@@ -243,11 +246,8 @@ impl<T> Engine<T> {
                 cluster.raft().me().node_id,
                 cluster.raft().snapshots().latest(),
             ),
-            snapshot_part_bytes: config.snapshot_part_bytes,
-            unstored_parts: VecDeque::new(),
-            abandoned_parts: 0,
-            received_snapshot: None,
-            stored_snapshot: None,
+            reception: Reception::new(config.snapshot_part_bytes),
+            has_machine,
             freshness: Freshness::default(),
             ticks: Ticks::new(config.tick_us),
             accept_skipped_until: config.accept_skipped_until,
@@ -268,6 +268,7 @@ impl<T> Engine<T> {
             liveness_changes: VecDeque::new(),
             known_leader: (Term(0), None),
             stops_at: None,
+            stops_after: Index(0),
             has_announced_stop: false,
         }
     }
@@ -323,6 +324,18 @@ impl<T> Engine<T> {
         self.snapshotter.on_created(snapshot);
     }
 
+    /// Continues a transfer that was interrupted by a restart. The first `stored` bytes of the
+    /// snapshot are on the disk.
+    pub(crate) fn resume_snapshot(&mut self, id: SnapshotMeta, stored: u64) {
+        self.reception.resume(&mut self.cluster, id, stored);
+    }
+
+    /// Processes the result of storing a part of this snapshot. Must be called once for each
+    /// part, in order, even if the snapshot was discarded.
+    pub(crate) fn part_stored(&mut self, id: SnapshotMeta, result: io::Result<StoredPart>) {
+        self.reception.on_part_stored(&mut self.cluster, id, result);
+    }
+
     /// Records that a write and all previous ones are durable.
     pub(crate) fn written(&mut self, number: WriteNumber, now: Time) {
         self.cluster.written(number, now);
@@ -370,7 +383,7 @@ impl<T> Engine<T> {
             && self.fatal_error.is_none()
             && self.cluster.failure().is_none()
             && !self.waits_for_snapshot();
-        let has_entries = self.applying_index < self.cluster.raft().applicable();
+        let has_entries = self.applying_index < self.applicable();
         if can_apply && (has_entries || self.requests.queries.has_more_ready()) {
             return Time(0);
         }
@@ -387,7 +400,8 @@ impl<T> Engine<T> {
         self.transport.update(now);
         self.drive_compaction(output, now);
         self.append_tick(now);
-        if self.stops_at.is_some() && !self.has_announced_stop {
+        let is_done = |at: Time| now >= at || self.applied() >= self.stops_after;
+        if self.stops_at.is_some_and(is_done) && !self.has_announced_stop {
             self.has_announced_stop = self.cluster.announce_stop(now);
         }
         for _ in 0..MAX_FLUSH_ROUNDS.get() {
@@ -440,6 +454,7 @@ impl<T> Engine<T> {
         let is_stopping = self.stops_at.is_some();
         let causes = TimeoutCauses { is_machine_busy: self.applier.is_busy(), is_stopping };
         self.requests.end_due(&self.cluster, causes, now);
+        self.follow_faults();
         if is_stopping {
             return;
         }
@@ -510,8 +525,13 @@ impl<T> Engine<T> {
 
     /// Returns whether there is more work now that entries have been applied.
     fn has_more(&self) -> bool {
-        self.requests.commands.has_queued()
-            || self.applying_index < self.cluster.raft().applicable()
+        self.requests.commands.has_queued() || self.applying_index < self.applicable()
+    }
+
+    /// Returns the last entry that the state machine may receive now.
+    fn applicable(&self) -> Index {
+        let applicable = self.cluster.raft().applicable();
+        if self.awaits_first_snapshot() { applicable.min(Index(1)) } else { applicable }
     }
 
     /// Processes the output of `Cluster`. Returns whether another round is needed. Datagrams are
@@ -555,12 +575,12 @@ impl<T> Engine<T> {
             more |= self.requests.queries.has_queued();
         }
         // The write request above needs the log without this snapshot.
-        if let Some((id, data)) = self.ready.assembled.take() {
-            self.install(id, data, now);
+        if let Some(assembled) = self.ready.assembled.take() {
+            self.reception.install(&mut self.cluster, &mut self.counts, assembled, now);
             more = true;
         }
         if self.persistence == Persistence::Disk {
-            more |= self.receive_snapshot(output, now);
+            more |= self.reception.flush(&mut self.cluster, &mut self.counts, output, now);
         }
         // A received snapshot may be waiting for a flush without a write.
         more || self.cluster.has_assembled()
@@ -594,7 +614,12 @@ impl<T> Engine<T> {
     pub(crate) fn resign(&mut self, now: Time) -> bool {
         if self.stops_at.is_none() {
             let has_leader = self.cluster.leader_address().is_some();
-            self.stops_at = self.cluster.resign(now).or(has_leader.then_some(now));
+            // Otherwise a new version of the program would apply the newest commands.
+            if self.has_machine && has_leader {
+                self.stops_after = self.cluster.raft().log().last_index();
+            }
+            let wait_us = if self.applied() < self.stops_after { LAST_ENTRIES_US } else { 0 };
+            self.stops_at = self.cluster.resign(now).or(has_leader.then_some(now.plus(wait_us)));
         }
         self.stops_at.is_some()
     }
@@ -608,19 +633,20 @@ impl<T> Engine<T> {
     /// enough for one, or has failed.
     pub(crate) fn may_stop(&self, now: Time) -> bool {
         let has_successor = self.cluster.raft().leader().is_some() && !self.cluster.raft().leads();
-        let is_ready = has_successor || self.cluster.failure().is_some();
+        let has_applied = self.applied() >= self.stops_after;
+        let is_ready = has_successor && has_applied || self.cluster.failure().is_some();
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
 
-    /// Ends all requests, and returns the state for a restart. Requests that may have taken effect
-    /// end with `Unknown`, and all others with `error`.
-    pub(crate) fn stop(
-        mut self,
-        error: &RequestError,
-        output: &mut EngineOutput<T>,
-    ) -> PersistedState {
+    /// Ends all requests. Those that may have taken effect end with `Unknown`, and all others with
+    /// `error`.
+    pub(crate) fn stop(&mut self, error: &RequestError, output: &mut EngineOutput<T>) {
         self.requests.end_all(error);
         self.requests.take_results(&mut output.results);
+    }
+
+    /// Returns the state for a restart.
+    pub(crate) fn into_saved(self) -> PersistedState {
         self.cluster.into_saved()
     }
 
@@ -651,7 +677,8 @@ impl<T> Engine<T> {
 
     /// Returns the signs that the state of this node is wrong.
     pub(crate) fn state_faults(&self) -> StateFaults {
-        self.applier.state().faults
+        let diverged_at = self.requests.comparisons.diverged_at();
+        StateFaults { diverged_at, ..self.applier.state().faults }
     }
 
     /// Returns the result of the last comparison of the states.
@@ -765,7 +792,8 @@ impl<T> Engine<T> {
             true => self.pace.job().saturating_add(skipped).min(MAX_JOB_ENTRIES.get()),
             false => MAX_JOB_ENTRIES.get(),
         };
-        let applicable = self.cluster.raft().applicable();
+        // Only a restore shows whether the state machine is ahead, so it is a job of its own.
+        let applicable = if restore.is_some() { before } else { self.applicable() };
         // A job ends at a comparison, so that the state can be hashed there.
         let comparisons = &mut self.requests.comparisons;
         let compare_at = comparisons.find_newest(self.cluster.raft().log(), before, applicable);
@@ -774,10 +802,11 @@ impl<T> Engine<T> {
             compare_at == Some(last) && comparisons.begin_report(&self.cluster, last);
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
-        let may_answer = !self.is_machine_ahead_of(last) && !self.cluster.raft().is_removed();
+        let can_read = restore.is_none() && !self.is_machine_ahead_of(last);
+        let may_answer = can_read && !self.cluster.raft().is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
         self.snapshotter.on_applying(self.cluster.raft().log().totals(before, last).memory_bytes);
-        let snapshot = self.request_snapshot(last, now).map(Box::new);
+        let snapshot = can_read.then(|| self.request_snapshot(last, now).map(Box::new)).flatten();
         if last == before && queries.is_empty() && restore.is_none() && snapshot.is_none() {
             return false;
         }
@@ -872,13 +901,12 @@ impl<T> Engine<T> {
             self.snapshotter.on_persisted();
         }
         self.requests.comparisons.on_applied(&result.state, now);
-        let faults = result.state.faults;
-        let has_skipped = faults.skipped_until > self.accept_skipped_until;
-        self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
         self.applier.record_applied(result.state);
+        self.follow_faults();
         if let Some(digest) = result.digest {
+            let is_exact = matches!(&digest, Ok(Some(it)) if it.is_exact());
             let digest = digest.and_then(|it| it.map(|it| it.finish(|| false)).transpose());
-            self.hashed(Hashed { index: applied, digest, cost_us: result.duration_us });
+            self.hashed(Hashed { index: applied, digest, is_exact, cost_us: result.duration_us });
         }
         self.freshness.on_applied(applied, self.cluster.raft().log());
         self.cluster.applied(applied);
@@ -910,6 +938,14 @@ impl<T> Engine<T> {
             self.requests.queries.pause_until(self.cluster.raft().applicable().min(turn_end));
         }
         unwanted
+    }
+
+    /// Lets a node whose state is wrong refuse requests and the leadership.
+    fn follow_faults(&mut self) {
+        let faults = self.state_faults();
+        let has_skipped = faults.skipped_until > self.accept_skipped_until;
+        self.cluster.set_diverged(faults.diverged_at.is_some() || has_skipped);
+        self.requests.follow_divergence();
     }
 
     /// Records the digest that a job has started, or why it could not be computed.

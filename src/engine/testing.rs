@@ -15,7 +15,6 @@ use super::config::SNAPSHOT_PART_BYTES;
 use super::{Applier, ApplyPace, EngineOutput, SnapshotRequest};
 use super::{Engine, EngineConfig, Persistence};
 
-pub(crate) use super::applier::PendingSnapshot;
 #[cfg(test)]
 pub(crate) use super::{
     compaction::Snapshotter,
@@ -98,7 +97,7 @@ impl<T> Engine<T> {
     }
 
     pub(crate) fn unstored_parts_mut(&mut self) -> &mut VecDeque<usize> {
-        &mut self.unstored_parts
+        &mut self.reception.unstored_parts
     }
 
     pub(crate) fn ticks_mut(&mut self) -> &mut Ticks {

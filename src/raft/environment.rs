@@ -13,6 +13,9 @@ use super::event::TraceLevel;
 pub struct Environment {
     /// The nodes that can be reached.
     pub reachable: BTreeSet<NodeId>,
+    /// The nodes for which the log alone is not enough, because the state before its first entry
+    /// may contain data. If their log is empty, they receive a snapshot.
+    pub needs_initial_state: BTreeSet<NodeId>,
     /// The state of the link to each member. Members that are not listed have `SendWindow::NEW`.
     pub send_windows: Vec<(NodeId, SendWindow)>,
     /// Whether the caller has room for more chunks of a snapshot.
@@ -59,6 +62,7 @@ impl Environment {
     pub(super) fn new(now: Time) -> Environment {
         Environment {
             reachable: BTreeSet::new(),
+            needs_initial_state: BTreeSet::new(),
             send_windows: Vec::new(),
             accepts_chunks: true,
             is_log_full: false,

@@ -189,9 +189,19 @@ impl Raft {
         }
     }
 
+    /// Returns the last entry that a member must have to continue with the log. Otherwise it needs a
+    /// snapshot.
+    fn base_for(&self, member: NodeId) -> Index {
+        match self.log.base_index() {
+            Index(0) if self.environment.needs_initial_state.contains(&member) => Index(1),
+            base => base,
+        }
+    }
+
     /// Sends one append if the member's window allows it. Returns whether it did. If the next entry
     /// is compacted, starts to send a snapshot instead.
     fn send_append(&mut self, member: NodeId, max_bytes: usize, now: Time) -> bool {
+        let base = self.base_for(member);
         let Some(leader) = self.role.as_leader_mut() else { return false };
         let Some(progress) = leader.progress.get(&member) else { return false };
         let next_index = progress.next_index();
@@ -201,7 +211,7 @@ impl Raft {
             return false;
         }
         // A follower that rejects entries still gets a snapshot, because this replaces its backlog.
-        if next_index.previous() < self.log.base_index() {
+        if next_index.previous() < base {
             self.begin_snapshot(member);
             return false;
         }
@@ -481,7 +491,7 @@ impl Raft {
             }
             AppendOutcome::Matched { .. } | AppendOutcome::Stale => Index(0),
         };
-        let base = self.log.base_index();
+        let base = self.base_for(from);
         let Some(progress) = self.record_reply(from, m.term, m.seq, now)? else { return Ok(()) };
         match m.outcome {
             AppendOutcome::Matched { index } => {
@@ -509,7 +519,7 @@ impl Raft {
             return Err(StepError::Malformed);
         }
         self.check_matched(m.term, m.verified)?;
-        let base = self.log.base_index();
+        let base = self.base_for(from);
         let Some(progress) = self.record_reply(from, m.term, m.seq, now)? else { return Ok(()) };
         if m.matched > progress.match_index() {
             progress.on_matched(m.seq, m.matched, now);

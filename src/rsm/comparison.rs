@@ -4,9 +4,12 @@
 //! the voters counts, because the leader may be wrong, too. Only nodes with the same program version
 //! are compared.
 //!
-//! Different digests do not prove different states: a snapshot may list a hash table, and two
-//! versions of a program may have the same number. So a *routine* comparison, which nobody has
-//! requested, only reports its verdicts.
+//! A node has *diverged* if its digest proves that its state cannot be trusted:
+//!
+//! | digest | the node has diverged if it differs from |
+//! |---|---|
+//! | exact: a hash of the values | the majority. Without a majority, from any voter |
+//! | a hash of bytes, which may list a hash table | the majority, in a comparison that a client or the config has requested |
 
 use std::collections::BTreeMap;
 
@@ -21,8 +24,8 @@ pub(crate) struct Comparison {
     pub(crate) term: Term,
     /// The longest time that a node has needed for its digest, in microseconds.
     pub(crate) cost_us: u64,
-    /// Whether a node that differs from the majority has diverged.
-    is_binding: bool,
+    /// Whether a client or the config has requested it.
+    is_requested: bool,
     reports: BTreeMap<NodeId, DigestReport>,
     /// The program version and the digest of a majority of the voters.
     majority: Option<(u32, u64)>,
@@ -41,9 +44,16 @@ pub(crate) enum Verdict {
 impl Comparison {
     /// Starts the comparison of a `Compare` entry.
     pub(super) fn new(index: Index, term: Term, entry: &[u8]) -> Comparison {
-        let is_binding =
+        let is_requested =
             operation::decode_compare(entry).is_some_and(|(_, it)| it != ROUTINE_NUMBER);
-        Comparison { index, term, cost_us: 0, is_binding, reports: BTreeMap::new(), majority: None }
+        Comparison {
+            index,
+            term,
+            cost_us: 0,
+            is_requested,
+            reports: BTreeMap::new(),
+            majority: None,
+        }
     }
 
     /// Adds the first report of a node.
@@ -65,9 +75,21 @@ impl Comparison {
         self.reports.contains_key(&node_id)
     }
 
+    pub(crate) fn has_majority(&self) -> bool {
+        self.majority.is_some()
+    }
+
     /// Returns whether a node with the verdict `Different` has diverged.
-    pub(crate) fn is_conclusive(&self) -> bool {
-        self.is_binding && self.majority.is_some()
+    pub(super) fn proves_divergence(&self, node_id: NodeId) -> bool {
+        let own = &self.reports[&node_id];
+        if self.has_majority() {
+            return own.is_exact || self.is_requested;
+        }
+        let voters = self.reports.values().filter(|it| it.is_voter);
+        own.is_exact
+            && voters
+                .filter_map(state_of)
+                .any(|it| Some(it) != state_of(own) && it.0 == own.program_version)
     }
 
     pub(crate) fn verdict(&self, node_id: NodeId) -> Verdict {
@@ -92,6 +114,7 @@ fn state_of(report: &DigestReport) -> Option<(u32, u64)> {
 mod tests {
     use super::Verdict::{Different, Equal, Unchecked};
     use super::*;
+    use crate::types::ids::BootId;
 
     /// Returns the verdicts for three voters and two learners with these versions and digests.
     fn verdicts(states: [(u32, Option<u64>); 5]) -> [Verdict; 5] {
@@ -106,6 +129,7 @@ mod tests {
                 voters: 3,
                 is_voter,
                 digest,
+                is_exact: true,
                 cost_us: None,
             });
         }
@@ -123,6 +147,40 @@ mod tests {
         let (a, b, none) = ((0, Some(10)), (0, Some(11)), (0, None));
         assert_eq!(verdicts([a, none, none, a, a]), [Unchecked; 5]);
         assert_eq!(verdicts([a, b, none, a, a])[..3], [Different, Different, Unchecked]);
+    }
+
+    /// Returns which of three voters and a learner have diverged. A digest of 0 is missing.
+    fn diverged(number: u64, is_exact: bool, digests: [u64; 4]) -> Vec<u64> {
+        let (index, entry) = (Index(7), operation::compare(BootId(1), number));
+        let mut comparison = Comparison::new(index, Term(1), &entry);
+        for (id, digest) in (1..).zip(digests) {
+            comparison.add(DigestReport {
+                index,
+                node_id: NodeId(id),
+                program_version: 0,
+                voters: 3,
+                is_voter: id <= 3,
+                digest: Some(digest).filter(|it| *it > 0),
+                is_exact,
+                cost_us: None,
+            });
+        }
+        let differs = |id: &u64| comparison.verdict(NodeId(*id)) == Different;
+        (1..=4).filter(differs).filter(|id| comparison.proves_divergence(NodeId(*id))).collect()
+    }
+
+    #[test]
+    fn exact_digests_are_binding_even_without_a_majority() {
+        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 2, 2, 2]), [1]);
+        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 2, 3, 3]), [1, 2, 3, 4]);
+        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 0, 0, 2]), [4], "a learner stops no voter");
+    }
+
+    #[test]
+    fn hashes_of_bytes_are_binding_only_on_request_and_with_a_majority() {
+        assert_eq!(diverged(ROUTINE_NUMBER, false, [1, 2, 2, 2]), [0; 0]);
+        assert_eq!(diverged(1, false, [1, 2, 2, 2]), [1]);
+        assert_eq!(diverged(1, false, [1, 2, 3, 4]), [0; 0]);
     }
 
     #[test]

@@ -29,10 +29,10 @@ pub(super) fn has_fingerprints(feature_level: u32) -> bool {
     feature_level >= 4
 }
 
-/// Returns whether the other nodes hash their states in the same way as this build. Otherwise this
-/// node reports no digest, because it would differ for an equal state.
+/// Returns whether the other nodes hash values in the same way as this build, and can decode that a
+/// digest is exact. Otherwise this node reports only hashes of bytes.
 pub(super) fn has_current_digests(feature_level: u32) -> bool {
-    feature_level >= 3
+    feature_level >= 5
 }
 
 /// Returns whether a command is applied even after a later one of its session, as at level 1.

@@ -5,15 +5,21 @@ use std::{fmt, io};
 
 use twox_hash::XxHash64;
 
-use crate::api::state_machine::StateView;
+use crate::api::state_machine::{StateMachine, StateView};
 
 /// A digest, or the means to compute it while further entries are applied.
 pub(crate) enum MachineDigest {
+    /// A hash of the values. Equal states have equal ones.
     Ready(u64),
+    /// The bytes of a snapshot. They can differ between equal states.
     OfView(StateView),
 }
 
 impl MachineDigest {
+    pub(crate) fn is_exact(&self) -> bool {
+        matches!(self, MachineDigest::Ready(_))
+    }
+
     /// Returns the digest. Fails if the view fails, or if `should_stop` returns `true` before a
     /// write.
     pub(crate) fn finish(self, should_stop: impl Fn() -> bool) -> Result<u64, String> {
@@ -25,6 +31,13 @@ impl MachineDigest {
         view(&mut writer).map_err(|error| error.to_string())?;
         Ok(writer.hasher.finish())
     }
+}
+
+/// Returns the digest that the voters compare before the bootstrap, or `None` if it fails.
+pub(crate) fn initial_digest(machine: &dyn StateMachine) -> Option<u64> {
+    let of_view = || MachineDigest::OfView(machine.state_view().ok()?).finish(|| false).ok();
+    // No cluster can start with entries of another log, so it is not worth hashing such a state.
+    Some(machine.applied()).filter(|it| *it > 0).or_else(|| machine.digest()).or_else(of_view)
 }
 
 impl fmt::Debug for MachineDigest {

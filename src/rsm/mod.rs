@@ -116,7 +116,7 @@ use self::own_sessions::OwnSessions;
 
 pub(crate) use comparison::{Comparison, Verdict};
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
-pub(crate) use machine_digest::MachineDigest;
+pub(crate) use machine_digest::{MachineDigest, initial_digest};
 pub(crate) use own_sessions::SessionOutcome;
 
 /// The signs that the state machine has another state than the log prescribes. Snapshots contain
@@ -125,7 +125,7 @@ pub(crate) use own_sessions::SessionOutcome;
 pub(crate) struct StateFaults {
     /// The number of the last client entry that the state machine could not decode, or 0.
     pub(crate) skipped_until: u64,
-    /// The comparison in which this state differed from the majority, until one finds it equal.
+    /// The first comparison in which this state has diverged, until one finds it equal.
     pub(crate) diverged_at: Option<Index>,
 }
 
@@ -274,17 +274,18 @@ impl ReplicatedState {
         self.state.complete(new, command, output, outcomes);
     }
 
-    /// Adds a report to its comparison, and records the verdict of the majority for this node.
+    /// Adds a report to its comparison, and records the verdict for this node.
     fn add_digest(&mut self, report: DigestReport) {
         let Some(comparison) = self.comparison.as_mut().filter(|it| it.index == report.index)
         else {
             return;
         };
         Arc::make_mut(comparison).add(report);
-        match comparison.verdict(self.own.instance().node_id) {
+        let node_id = self.own.instance().node_id;
+        match comparison.verdict(node_id) {
             Verdict::Equal => self.state.faults.diverged_at = None,
-            Verdict::Different if comparison.is_conclusive() => {
-                self.state.faults.diverged_at = Some(comparison.index);
+            Verdict::Different if comparison.proves_divergence(node_id) => {
+                self.state.faults.diverged_at.get_or_insert(comparison.index);
             }
             Verdict::Different | Verdict::Unchecked => {}
         }
@@ -303,7 +304,11 @@ impl ReplicatedState {
                 self.state.time_us = self.state.time_us.max(*time_us);
                 self.machine.on_tick(self.state.time_us, index);
             }
-            InternalEntry::Restored(time_us) => self.machine.on_cluster_restore(*time_us, index),
+            InternalEntry::Restored(time_us) => {
+                // The operator has chosen this state.
+                self.state.faults.diverged_at = None;
+                self.machine.on_cluster_restore(*time_us, index);
+            }
             InternalEntry::Empty | InternalEntry::Liveness(_) | InternalEntry::Tagged(_) => {}
         }
     }
@@ -385,10 +390,9 @@ impl ReplicatedState {
     /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
     /// state machine, if it is ahead of the replicated state, or if the other nodes hash differently.
     pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
-        if !legacy::has_current_digests(self.feature_level) {
-            return Ok(None);
-        }
-        self.machine.digest(self.state.applied)
+        let is_comparable =
+            |it: &MachineDigest| !it.is_exact() || legacy::has_current_digests(self.feature_level);
+        Ok(self.machine.digest(self.state.applied)?.filter(is_comparable))
     }
 
     /// Records that a snapshot of the current state has started, or was restored.

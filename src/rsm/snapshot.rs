@@ -184,7 +184,6 @@ pub(super) fn take_state(
         state.clients = Clients::decode(reader, &mut state, limits)?;
     }
     state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, !is_plain)?;
-    ensure(version_of(&state) == version, || format!("version {version} is not necessary"))?;
     state.values.check_holders()?;
     Ok(state)
 }

@@ -10,6 +10,7 @@
 //! The event loop checks the time only between two calls, with a precision of 10 ms or better. The
 //! metrics count a job that the thread finishes as two batches.
 
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -22,7 +23,10 @@ use parking_lot::Mutex;
 use crate::api::client::RequestResult;
 use crate::api::error::Error;
 use crate::api::inner_ticks;
-use crate::engine::{self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, UnreportedResults};
+use crate::engine::{
+    self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, PendingSnapshot, SnapshotFailure,
+    SnapshotRequest, UnreportedResults,
+};
 use crate::rsm::{MachineDigest, ReplicatedState};
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::storage::{OsFiles, SnapshotWriter, failed_commands};
@@ -30,6 +34,7 @@ use crate::threads::callback_guard::{self, Callback, CallbackInProgress, Callbac
 use crate::threads::program_log::MACHINE_THREAD;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Time};
+use crate::types::snapshot::Snapshot;
 
 use super::slow_callbacks::SlowCallbacks;
 use super::stopwatch::Stopwatch;
@@ -43,6 +48,9 @@ const INLINE_PAUSE_FACTOR: u64 = 20;
 /// Maximum length of this pause. A job also seems slow if the process was suspended.
 const MAX_INLINE_PAUSE_US: u64 = 60_000_000;
 
+/// Time after which a node that stops gives up its last snapshot.
+const MAX_LAST_SNAPSHOT_TIME: Duration = Duration::from_secs(60);
+
 /// Size of the stack of the threads that run code of the state machine. Serde and destructors use
 /// recursion for a nested state. The system provides memory only for the part that is used.
 const STACK_BYTES: usize = 32 << 20;
@@ -52,6 +60,8 @@ enum Task {
     Perform(ApplyJob),
     /// Free results that no client waits for.
     Free(Vec<RequestResult>),
+    /// Write the last snapshot, and send it or the reason of its failure.
+    Save(Box<SnapshotRequest>, Sender<Result<Snapshot, SnapshotFailure>>),
 }
 
 /// The thread accepts no more jobs.
@@ -166,6 +176,23 @@ impl ApplyThread {
         }
     }
 
+    /// Ends the current job after its current callback, and performs no further ones. Then writes the
+    /// snapshot that `request` returns for this state, if it returns one.
+    pub(super) fn finish(
+        self,
+        request: impl FnOnce(&ReplicatedState) -> Option<SnapshotRequest>,
+    ) -> Option<Result<Snapshot, SnapshotFailure>> {
+        self.should_stop.store(true, Ordering::Relaxed);
+        let request = {
+            let worker = self.worker.upgrade()?;
+            let worker = worker.lock();
+            (!worker.has_panicked).then(|| request(&worker.rsm))??
+        };
+        let (sender, snapshot) = crossbeam_channel::bounded(1);
+        self.tasks.as_ref()?.send(Task::Save(Box::new(request), sender)).ok()?;
+        snapshot.recv().ok()
+    }
+
     /// Returns the current call if the node must warn of it (`SlowCallbacks::check`).
     pub(super) fn slow_callback(&mut self, now: Time) -> Option<CallbackInProgress> {
         self.slow_callbacks.check(self.monitor.current(), now)
@@ -188,7 +215,7 @@ fn inline_pause_us(blocked_us: u64) -> u64 {
     (INLINE_PAUSE_FACTOR * blocked_us).min(MAX_INLINE_PAUSE_US)
 }
 
-/// Performs the tasks in order until the queue is closed, `should_stop` is set or a callback panics.
+/// Performs the tasks in order until the queue is closed or a callback panics.
 fn run(mailbox: &Arc<Mailbox>, worker: Arc<Mutex<Worker>>, task_queue: &Receiver<Task>) {
     // Free unwanted results during a long job as well, or they would fill the memory.
     let free_results = || {
@@ -203,14 +230,44 @@ fn run(mailbox: &Arc<Mailbox>, worker: Arc<Mutex<Worker>>, task_queue: &Receiver
                 drop(results);
                 continue;
             }
+            Task::Save(request, sender) => {
+                let mut worker = worker.lock();
+                match catch_unwind(AssertUnwindSafe(|| worker.save(*request))) {
+                    Ok(snapshot) => drop(sender.send(snapshot)),
+                    Err(panic) => {
+                        let call = worker.rsm.machine.monitor().last_call();
+                        mailbox.enqueue(NodeInput::MachinePanicked(describe(call, &*panic)));
+                    }
+                }
+                return;
+            }
         };
         // The lock is released before the end is reported, so the event loop never waits for it.
         let end = worker.lock().perform(mailbox, &mut job, Duration::MAX, free_results);
         match end {
             JobEnd::Finished(result) => mailbox.enqueue(NodeInput::Done(result)),
             JobEnd::Panicked(reason) => return mailbox.enqueue(NodeInput::MachinePanicked(reason)),
-            JobEnd::Interrupted { .. } => return,
+            JobEnd::Interrupted { .. } => {}
         }
+    }
+}
+
+/// Describes a panic of the state machine.
+fn describe(call: CallbackInProgress, panic: &(dyn Any + Send)) -> String {
+    let message = callback_guard::panic_message(panic);
+    let CallbackInProgress { callback, index, .. } = call;
+    format!("{callback} panicked at entry {index}: {message}")
+}
+
+/// Writes a snapshot to its temporary file, or into memory.
+fn write_snapshot(
+    pending: PendingSnapshot,
+    writer: Option<&SnapshotWriter<OsFiles>>,
+    should_stop: &dyn Fn() -> bool,
+) -> Result<Snapshot, SnapshotFailure> {
+    match writer {
+        Some(writer) => pending.write(|at| writer.create(at), should_stop),
+        None => pending.write(|_| Ok(Vec::new()), should_stop),
     }
 }
 
@@ -222,6 +279,8 @@ struct Worker {
     rsm: ReplicatedState,
     snapshot_writer: Option<SnapshotWriter<OsFiles>>,
     should_stop: Arc<AtomicBool>,
+    /// Whether a callback has panicked, so that the state may be inconsistent.
+    has_panicked: bool,
 }
 
 enum JobEnd {
@@ -246,7 +305,16 @@ impl Worker {
             rsm,
             snapshot_writer,
             should_stop,
+            has_panicked: false,
         }))
+    }
+
+    /// Writes a snapshot in this thread, after the other views have ended.
+    fn save(&mut self, request: SnapshotRequest) -> Result<Snapshot, SnapshotFailure> {
+        (self.snapshot_thread, self.digest_thread) = (None, None);
+        let pending = PendingSnapshot::new(&mut self.rsm, request)?;
+        let ends_at = Instant::now() + MAX_LAST_SNAPSHOT_TIME;
+        write_snapshot(pending, self.snapshot_writer.as_ref(), &|| Instant::now() > ends_at)
     }
 
     /// Performs a job. Sends intermediate results to the mailbox, and calls `before_report` each
@@ -258,7 +326,10 @@ impl Worker {
         limit: Duration,
         before_report: impl Fn(),
     ) -> JobEnd {
-        let Worker { snapshot_thread, digest_thread, rsm, snapshot_writer, should_stop } = self;
+        let Worker { snapshot_thread, digest_thread, rsm, snapshot_writer, should_stop, .. } = self;
+        if should_stop.load(Ordering::Relaxed) {
+            return JobEnd::Interrupted { duration_us: 0 };
+        }
         let (mut stopwatch, mut reported_at) = (Stopwatch::start(), Duration::ZERO);
         let mut next_report_at = REPORT_INTERVAL.min(limit);
         let continues = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
@@ -303,10 +374,8 @@ impl Worker {
                     // The engine requests one snapshot at a time, so the last thread has finished.
                     let writer = snapshot_writer.clone();
                     let write = move |should_stop: &dyn Fn() -> bool| {
-                        NodeInput::SnapshotWritten(Box::new(match writer {
-                            Some(writer) => pending.write(|at| writer.create(at), should_stop),
-                            None => pending.write(|_| Ok(Vec::new()), should_stop),
-                        }))
+                        let written = write_snapshot(pending, writer.as_ref(), should_stop);
+                        NodeInput::SnapshotWritten(Box::new(written))
                     };
                     snapshot_thread.replace(ViewThread::spawn(
                         mailbox,
@@ -322,7 +391,7 @@ impl Worker {
                         let stopwatch = Stopwatch::start();
                         let digest = digest.finish(should_stop).map(Some);
                         let cost_us = view_us + stopwatch.elapsed().as_micros() as u64;
-                        NodeInput::Hashed(Hashed { index, digest, cost_us })
+                        NodeInput::Hashed(Hashed { index, digest, is_exact: false, cost_us })
                     };
                     // If two comparisons overlap, this waits for the first digest.
                     digest_thread.replace(ViewThread::spawn(mailbox, "digest", should_stop, hash));
@@ -331,10 +400,9 @@ impl Worker {
             }
             Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
-                let message = callback_guard::panic_message(&*panic);
-                let CallbackInProgress { callback, index, .. } = call;
-                let reason = format!("{callback} panicked at entry {index}: {message}");
-                JobEnd::Panicked(record_failure(reason))
+                let reason = record_failure(describe(call, &*panic));
+                self.has_panicked = true;
+                JobEnd::Panicked(reason)
             }
         }
     }

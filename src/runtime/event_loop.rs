@@ -33,7 +33,7 @@ use crate::rsm::ReplicatedState;
 use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
-use crate::storage::{Contradiction, OsFiles, Wal, detach, failed_commands};
+use crate::storage::{Contradiction, OsFiles, Wal, detach, failed_commands, foreign_state};
 use crate::threads::spin_wait::SpinWait;
 use crate::threads::yielding::try_yield;
 use crate::transport::datagram_batch::DatagramBatch;
@@ -116,7 +116,8 @@ impl<'a> EventLoop<'a> {
         saved: &mut Option<PersistedState>,
         run: u64,
     ) -> Result<EventLoop<'a>, Error> {
-        let NodeResources { bound_socket, state_machine, disk, secrets, lost_log } = resources;
+        let NodeResources { bound_socket, state_machine, initial_state, disk, secrets, lost_log } =
+            resources;
         let (wal, recovered) = disk.unzip();
         // If the node has a disk, the state on it replaces the one in memory.
         if recovered.is_some() {
@@ -137,9 +138,15 @@ impl<'a> EventLoop<'a> {
         let mut rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
         let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
+        // A log in memory cannot remember whether the state belongs to it.
+        let mut is_foreign = true;
         if let Some((saved, writer)) = saved.as_ref().zip(snapshot_writer.as_ref()) {
             check_machine_index(rsm.machine.contains(), saved)?;
             rsm.operator_skips = failed_commands::prepare_start(writer.files(), saved)?;
+            is_foreign = foreign_state::is_foreign(writer.files(), saved, rsm.machine.contains())?;
+        }
+        if is_foreign {
+            rsm.machine.mark_foreign();
         }
         let (applier, apply_thread) = if has_callbacks {
             let inline_limit = Duration::from_micros(config.settings().inline_apply_us);
@@ -163,6 +170,7 @@ impl<'a> EventLoop<'a> {
         engine_config.cluster.sees_closed_ports = bound_socket.socket.keeps_errors();
         engine_config.cluster.unix_start_us = Some(super::clock::unix_time_us());
         engine_config.cluster.machine_kind = machine_kind;
+        engine_config.cluster.initial_state = initial_state;
         let forwarded_check = ForwardedCheck::default();
         engine_config.cluster.decoder = check.map(|check| forwarded_check.decoder(check, config));
         let mut incoming = None;
@@ -564,7 +572,7 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Shuts the node down: answers all pending requests, waits for the threads of the state
+    /// Shuts the node down: answers all pending requests, saves a snapshot, waits for the threads of the state
     /// machine and the disk, and closes the socket. Returns the state for the next start.
     pub(super) fn shut_down(
         mut self,
@@ -612,16 +620,25 @@ impl<'a> EventLoop<'a> {
         let now = self.now();
         // The status is published before the replies, so that it includes their entries.
         self.mailbox.published.lock().publish_entry(self.engine.newest());
-        let mut saved = self.engine.stop(&error, &mut self.output);
+        self.engine.stop(&error, &mut self.output);
         self.token_waits.end_all(&error, &mut self.output.results);
-        if has_disk {
-            saved = saved.without_log();
-        }
         reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
         super::drain_mailbox(self.mailbox, self.run);
         drop(self.gate);
-        drop(self.apply_thread);
+        let is_clean = matches!(error, RequestError::Stopped);
+        let request = |rsm: &_| is_clean.then(|| self.engine.last_snapshot(rsm))?;
+        let snapshot = self.apply_thread.and_then(|thread| thread.finish(request));
+        let mut saved = self.engine.into_saved();
+        match (snapshot, &self.disk) {
+            (Some(Ok(snapshot)), Some(disk)) => disk.submit_snapshot(SnapshotTask::Save(snapshot)),
+            (Some(Ok(snapshot)), None) => saved.snapshot = Some(snapshot),
+            (Some(Err(failure)), _) => logging::log_unsaved_state(self.mailbox, &failure),
+            (None, _) => {}
+        }
+        if has_disk {
+            saved = saved.without_log();
+        }
         drop(self.disk);
         // The socket is closed last. Otherwise, a new node could start while this one still applies
         // an entry to a state that they share.

@@ -26,6 +26,7 @@ use crate::api::config::Config;
 use crate::api::event::Event;
 use crate::api::status::Role;
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
+use crate::engine::SnapshotFailure;
 use crate::engine::{DatagramCounters, Engine, EngineStatus};
 use crate::runtime::mailbox::{DelayedWork, Mailbox, Responder};
 use crate::runtime::udp::{BoundSocket, SendError};
@@ -505,6 +506,13 @@ pub(super) fn log_obsolete_log(mailbox: &Mailbox, reason: &str) {
 /// Logs that the disk failed after the node had stopped.
 pub(super) fn log_late_disk_failure(mailbox: &Mailbox, reason: &str) {
     let text = format!("the last writes are not on disk: {reason}");
+    log_while_stopped(mailbox, Level::Warn, &text);
+}
+
+/// Logs that a node has stopped without its last snapshot.
+pub(super) fn log_unsaved_state(mailbox: &Mailbox, failure: &SnapshotFailure) {
+    let (SnapshotFailure::Machine(reason) | SnapshotFailure::Storage(reason)) = failure;
+    let text = format!("saved no snapshot, so the next start applies the log again: {reason}");
     log_while_stopped(mailbox, Level::Warn, &text);
 }
 

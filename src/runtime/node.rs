@@ -246,7 +246,8 @@ impl RaftNode {
     /// ended and the socket and the directory are released. Another `RaftNode` can then use them
     /// immediately.
     /// It waits for the current call of `apply` or `restore` and for pending writes, so it blocks
-    /// for as long as the disk hangs. If this call panics, the node counts as failed. Does nothing
+    /// for as long as the disk hangs. With a log on disk, it then saves a snapshot of the state machine,
+    /// for at most a minute. If a callback panics, the node counts as failed. Does nothing
     /// if the node is stopped.
     ///
     /// In a callback of a node (`apply`, `on_commit`, a waker), this function does not block, and

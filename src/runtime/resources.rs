@@ -7,11 +7,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use mio::{Interest, Registry, Token};
 
 use crate::api::config::Config;
-use crate::api::error::Error;
+use crate::api::error::{BoxError, Error};
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{CommandCheck, StateMachine};
 use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
+use crate::rsm::initial_digest;
 use crate::runtime::udp::{self, BoundSocket};
 use crate::storage::detach;
 use crate::storage::{self, OsFiles, Wal};
@@ -29,6 +30,8 @@ pub(super) const SOCKET: Token = Token(1);
 pub(crate) struct NodeResources {
     pub(super) bound_socket: BoundSocket,
     pub(super) state_machine: Option<Box<dyn StateMachine>>,
+    /// See `ClusterConfig::initial_state`.
+    pub(super) initial_state: Option<u64>,
     /// The log on disk and the state that was recovered from it. `None` for a log in memory.
     pub(super) disk: Option<(Wal<OsFiles>, PersistedState)>,
     pub(super) secrets: Option<Keyring>,
@@ -83,15 +86,19 @@ pub(crate) fn open_resources(
         Some((_, saved)) => open_storage::lost_log(config, name, saved)?,
         None => None,
     };
-    let state_machine = catch_unwind(AssertUnwindSafe(|| {
+    let has_log = disk.as_ref().is_some_and(|(_, saved)| !saved.log.is_empty());
+    let is_compared = own.voter && !has_log && config.settings().nodes.len() > 1;
+    let (state_machine, initial_state) = catch_unwind(AssertUnwindSafe(|| {
         let _guard = callback_guard::enter();
-        config.make_state_machine(name).transpose()
+        let machine = config.make_state_machine(name).transpose()?;
+        let digest = machine.as_deref().filter(|_| is_compared).and_then(initial_digest);
+        Ok::<_, BoxError>((machine, digest))
     }))
     .unwrap_or_else(|panic| {
         Err(format!("its constructor panicked: {}", callback_guard::panic_message(&*panic)).into())
     })
     .map_err(|source| Error::Machine { source })?;
-    Ok(NodeResources { bound_socket, state_machine, disk, secrets, lost_log })
+    Ok(NodeResources { bound_socket, state_machine, initial_state, disk, secrets, lost_log })
 }
 
 /// Binds a socket to this port on all interfaces, for IPv4 and, if the system supports it, IPv6.

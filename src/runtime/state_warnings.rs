@@ -8,8 +8,7 @@ use crate::engine::{ComparisonResult, StateFaults};
 use crate::threads::program_log::{self, Fields};
 use crate::types::ids::Index;
 
-const RESET: &str =
-    "restart this node with an empty directory, without the state machine's own storage";
+const RESET: &str = "restart this node with an empty directory";
 const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
      snapshots: they may list a hash table, or come from different programs with the same \
      `program_version`. Visit a hash table or a set only in sorted order, in commands and in \
@@ -45,7 +44,11 @@ impl<'a> StateWarnings<'a> {
         }
         let had_diverged = std::mem::replace(&mut self.has_diverged, diverged_at.is_some());
         if let Some(index) = diverged_at.filter(|_| !had_diverged) {
-            let text = format!("its state differs from that of the majority; {RESET}. {CAUSES}");
+            let text = format!(
+                "refuses commands and queries, because its state differs from that of other \
+                 voters. If a majority of the voters is ready, {RESET}. Otherwise choose the state \
+                 to keep, and restore the cluster from that node. {CAUSES}"
+            );
             self.log(Level::Error, &text, Some(index));
             self.config.emit(&Event::Diverged { node: self.node.to_string(), index: index.0 });
         }

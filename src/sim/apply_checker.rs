@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -49,6 +49,12 @@ pub(crate) const QUERIES_SEE_THE_LOG: Property = Property {
     name: "Queries See The Log",
     source: "StateMachine::query only reads (thesis §6.4, read-only queries), and a snapshot \
              contains the whole state",
+};
+
+/// The data that the first voters had before the bootstrap reaches each later member.
+pub(crate) const INITIAL_STATE_IS_REPLICATED: Property = Property {
+    name: "Initial State Is Replicated",
+    source: "design goal: a state is a snapshot of its cluster, plus the entries after it",
 };
 
 /// Every state can be saved. Otherwise, the log would grow without limit.
@@ -378,6 +384,16 @@ pub(crate) struct MachineStorage {
     snapshot: Vec<u8>,
 }
 
+impl MachineStorage {
+    /// Turns a stored state into one of another cluster, whose log was longer.
+    pub(super) fn make_foreign(&mut self) {
+        if self.index > 0 {
+            self.index += 1_000;
+            self.snapshot[..8].copy_from_slice(&self.index.to_le_bytes());
+        }
+    }
+}
+
 /// The number of errors that a state machine still has to return when it saves or restores its
 /// state. Clones share the number.
 #[derive(Clone, Default)]
@@ -434,6 +450,12 @@ pub(super) struct RecordingStateMachine {
     pub(super) last: u64,
     /// Where the state machine stores its state, if it does so itself.
     pub(super) storage: Option<Arc<Mutex<MachineStorage>>>,
+    /// Whether it reports the index of this state. Otherwise a snapshot must replace the state.
+    pub(super) stores_index: bool,
+    /// Stands for data from before the cluster. It is a part of the state.
+    pub(super) has_initial_data: bool,
+    /// `None` if the nodes compare the bytes of the snapshots.
+    pub(super) digest_salt: Option<Arc<AtomicU64>>,
     pub(super) errors: MachineErrors,
 }
 
@@ -448,6 +470,11 @@ impl RecordingStateMachine {
             let _ = self.restore(&storage.lock().snapshot);
         }
         self
+    }
+
+    /// Returns the part of a snapshot before that of the wrapped state machine.
+    fn head(&self) -> Vec<u8> {
+        [&self.last.to_le_bytes()[..], &[self.has_initial_data.into()]].concat()
     }
 
     fn apply_to_machine(&mut self, entry: &Entry) -> Value {
@@ -473,6 +500,9 @@ impl StateMachine for RecordingStateMachine {
         let value = self.apply_to_machine(entry);
         let mut apply_history = self.apply_history.lock();
         apply_history.record(order_result);
+        apply_history.record(ensure(&INITIAL_STATE_IS_REPLICATED, self.has_initial_data, || {
+            format!("{} applied entry {} without the initial data", self.node, entry.index)
+        }));
         let value_result = apply_history.check_value(&self.node, entry, &value);
         apply_history.record(value_result);
         drop(apply_history);
@@ -509,9 +539,11 @@ impl StateMachine for RecordingStateMachine {
         Vec::new()
     }
 
-    /// The snapshot is compared instead, because it also contains `last`.
+    /// Covers the same data as the snapshot.
     fn digest(&self) -> Option<u64> {
-        None
+        let salt = self.digest_salt.as_ref()?.load(Ordering::Relaxed);
+        let state = [&self.head()[..], &self.machine.snapshot().ok()?].concat();
+        Some(u64::from(crc32fast::hash(&state)) ^ salt)
     }
 
     fn on_liveness_change(&mut self, member: &str, liveness: status::Liveness) {
@@ -579,14 +611,17 @@ impl StateMachine for RecordingStateMachine {
             let what = format!("{node} cannot save its state after entry {last}: {error}");
             apply_history.lock().record(broken(&SNAPSHOTS_SUCCEED, what));
         };
+        // Without its first snapshot, a node cannot reset a state that survives without its index.
+        let may_fail = last > 0 || self.storage.is_none() || self.stores_index;
+        let errors = if may_fail { self.errors.clone() } else { MachineErrors::default() };
         // Every second error occurs at once. The others occur while the snapshot is written.
-        if self.errors.count().is_multiple_of(2) {
-            self.errors.take()?;
+        if errors.count().is_multiple_of(2) {
+            errors.take()?;
         }
-        let injected = self.errors.take();
+        let (injected, head) = (errors.take(), self.head());
         let view = self.machine.state_view().inspect_err(&report)?;
         Ok(Box::new(move |out| {
-            out.write_all(&last.to_le_bytes())?;
+            out.write_all(&head)?;
             injected?;
             let mut out = WatchedStream { stream: out, has_failed: false };
             let result = view(&mut out);
@@ -599,10 +634,11 @@ impl StateMachine for RecordingStateMachine {
     }
 
     fn restore_from(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
-        let mut last = [0; 8];
-        snapshot.read_exact(&mut last)?;
+        let mut head = [0; 9];
+        snapshot.read_exact(&mut head)?;
         self.errors.take()?;
-        self.last = u64::from_le_bytes(last);
+        let [last @ .., has_initial_data] = head;
+        (self.last, self.has_initial_data) = (u64::from_le_bytes(last), has_initial_data == 1);
         let mut stream = WatchedStream { stream: snapshot, has_failed: false };
         let result = self.machine.restore_from(&mut stream);
         if let Err(error) = &result
@@ -618,14 +654,15 @@ impl StateMachine for RecordingStateMachine {
     }
 
     fn applied(&self) -> u64 {
-        let stored = self.storage.as_ref().map_or(0, |storage| storage.lock().index);
+        let storage = self.storage.as_ref().filter(|_| self.stores_index);
+        let stored = storage.map_or(0, |storage| storage.lock().index);
         self.machine.applied().max(stored)
     }
 
     fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
         let Some(storage) = &self.storage else { return Ok(false) };
         *storage.lock() = MachineStorage { index, snapshot: self.snapshot()? };
-        Ok(true)
+        Ok(self.stores_index)
     }
 }
 
@@ -647,6 +684,9 @@ mod tests {
             node: node.to_string(),
             last: 0,
             storage: None,
+            stores_index: false,
+            has_initial_data: true,
+            digest_salt: None,
             errors: MachineErrors::default(),
         }
     }

@@ -5,14 +5,13 @@
 
 use std::io;
 
-use crate::engine::SnapshotFailure;
-use crate::engine::testing::PendingSnapshot;
+use crate::engine::{PendingSnapshot, SnapshotFailure};
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::sim::checker::{DiskImage, Property, PropertyResult, broken, ensure};
 use crate::sim::sim_fs::{FileOperation, SimFiles};
 use crate::storage::fs::ReadFiles;
-use crate::storage::{SnapshotStore, StorageError, Wal};
+use crate::storage::{SnapshotStore, StorageError, Wal, foreign_state};
 use crate::types::encoding::snapshot::SnapshotSink;
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::snapshot::StoredPart;
@@ -153,6 +152,20 @@ impl SimDisk {
     /// Returns whether a running node uses this disk.
     pub(super) fn is_open(&self) -> bool {
         self.open.is_some()
+    }
+
+    /// Returns whether the stored state of a state machine may belong to another log. This always holds
+    /// for a log in memory.
+    pub(super) fn is_foreign_state(
+        &self,
+        saved: &PersistedState,
+        applied: Index,
+    ) -> Result<bool, StorageError> {
+        if self.is_open() {
+            foreign_state::is_foreign(&self.files, saved, applied)
+        } else {
+            Ok(true)
+        }
     }
 
     /// Writes a new snapshot to a temporary file.

@@ -165,7 +165,9 @@ impl<N: Network> EngineCluster<N> {
     ) {
         let size = self.nodes.len();
         let mut output = EngineOutput::default();
-        let saved = self.nodes.remove(node).stop(&RequestError::Stopped, &mut output);
+        let mut engine = self.nodes.remove(node);
+        engine.stop(&RequestError::Stopped, &mut output);
+        let saved = engine.into_saved();
         self.take_results(&mut output);
         let engine = self.engine(node, size, change(saved));
         self.nodes.insert(node, engine);

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
@@ -120,7 +121,17 @@ const NO_FALSE_DIVERGENCE: Property = Property {
     source: "Request::compare_states: only different states are reported",
 };
 
+/// A node whose state differs gives no wrong results.
+pub(super) const DIVERGED_NODES_REFUSE: Property = Property {
+    name: "Diverged Nodes Refuse",
+    source: "design goal: a node that is known to differ answers nothing",
+};
+
 impl RunningNode {
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.engine.state_faults().diverged_at.is_some()
+    }
+
     /// Checks that this node has not diverged. If equal states have equal digests, also checks that
     /// no comparison has found a difference.
     pub(super) fn check_comparison(&self, has_exact_digests: bool) -> PropertyResult {
@@ -273,6 +284,8 @@ pub(crate) struct SimNode {
     pub(super) memory: Option<PersistedState>,
     /// The storage of the node's state machine, if the state machine has its own storage.
     pub(crate) machine_storage: Arc<Mutex<MachineStorage>>,
+    /// Changes the exact digests of its state machine, so that its state seems to differ.
+    pub(crate) digest_salt: Arc<AtomicU64>,
     /// Whether to restore an older state of the disk as soon as this is allowed.
     pub(super) restores_old_disk: bool,
     /// Maximum additional pause between two steps, because the processor is overloaded.

@@ -122,6 +122,21 @@ impl Scenario {
         }
     }
 
+    /// Returns whether the state machines have a `digest`, which makes each comparison binding.
+    pub(crate) fn has_exact_digests(&self) -> bool {
+        matches!(self.load, Load::Cells) && self.seed % 2 == 1
+    }
+
+    /// Returns whether the states survive a restart, although the state machines report no index.
+    pub(super) fn has_external_states(&self) -> bool {
+        !self.persistent_machines && self.disks && self.seed.is_multiple_of(3)
+    }
+
+    /// Returns whether a node starts with the data from before the cluster. Only the first voters do.
+    pub(super) fn has_initial_data(&self, node_index: usize) -> bool {
+        node_index < self.voters
+    }
+
     /// Returns the feature level to which each node limits the cluster until its first restart.
     pub(super) fn first_level_limit(&self) -> Option<u32> {
         (self.seed % 8 == 7).then_some(MIN_FEATURE_LEVEL)

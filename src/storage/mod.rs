@@ -26,6 +26,7 @@
 //! | `*.new` | one of these files, not completely written; removed at the next start, unless it is a snapshot that the leader was sending |
 //! | `failed-<index>` | why the state machine has failed at this command; removed at the next start |
 //! | `skip-<index>-<term>` | empty; the node skips this command |
+//! | `foreign-state-<index>` | empty; the state machine had this index before the log existed (module `foreign_state`) |
 //! | `obsolete-*` | the files of an obsolete log (module `obsolete`) |
 //! | `obsolete.renaming` | exists while these files are being renamed |
 //! | `restoring-*`, `restored-<node id>` | a copy with other ids that replaces an export |
@@ -115,6 +116,7 @@
 //!   `checked_file` detects damage while they are in use.
 //! - `detach` and `exported` create and start an export. `obsolete` renames an obsolete log.
 //! - `failed_commands` records a command that has stopped the node, and those that it skips.
+//! - `foreign_state` remembers a state machine that is older than the log.
 //! - `legacy` converts the files of the first release.
 //! - `inspect` describes all files as text. `error` and `file_error` describe failures.
 //! - `fs` is the interface to the files, with implementations for the operating system (`os_fs`,
@@ -130,6 +132,7 @@ pub(crate) mod exported;
 pub(crate) mod failed_commands;
 mod file_error;
 pub(crate) mod file_names;
+pub(crate) mod foreign_state;
 pub(crate) mod format;
 pub(crate) mod fs;
 mod inspect;

@@ -10,10 +10,11 @@
 //!          6 | session | seq | seq - floor | step | since | length of id | id | value, to the end
 //!          7 | like 6, but checked
 //! compare  8 | boot id, 8 bytes | number, 8 bytes
-//! digest   9 | index | node id | program version | voters | is voter | digest and cost, 8 bytes each
+//! digest   9 | index | node id | program version | voters | flags | digest and cost, 8 bytes each
 //! ```
 //!
-//! A report may end before its digest or its cost. The number 0 marks a routine comparison.
+//! A report may end before its digest or its cost. Its flags are 1 for a voter, and 2 for an exact
+//! digest. The number 0 marks a routine comparison.
 //!
 //! Old logs also contain the kinds 2 and 3, which are 5 and 6 without `step` and `since`. They are
 //! only decoded, and `rsm::legacy` has their rules.
@@ -87,6 +88,8 @@ pub(crate) struct DigestReport {
     pub is_voter: bool,
     /// `None` if the node could not hash its state.
     pub digest: Option<u64>,
+    /// Whether equal states have equal digests.
+    pub is_exact: bool,
     /// The time that the digest has taken, in microseconds.
     pub cost_us: Option<u64>,
 }
@@ -198,9 +201,18 @@ pub(crate) fn decode_compare(bytes: &[u8]) -> Option<(BootId, u64)> {
 }
 
 pub(crate) fn digest(report: &DigestReport) -> Bytes {
-    let DigestReport { index, node_id, program_version, voters, is_voter, digest, cost_us } =
-        *report;
-    let numbers = [index.0, node_id.0, program_version.into(), voters.into(), is_voter.into()];
+    let DigestReport {
+        index,
+        node_id,
+        program_version,
+        voters,
+        is_voter,
+        digest,
+        is_exact,
+        cost_us,
+    } = *report;
+    let flags = u64::from(is_voter) | u64::from(is_exact) << 1;
+    let numbers = [index.0, node_id.0, program_version.into(), voters.into(), flags];
     let mut bytes = OperationHeader::new(DIGEST, &numbers).bytes().to_vec();
     bytes.extend(digest.into_iter().chain(cost_us).flat_map(u64::to_le_bytes));
     Bytes::from(bytes)
@@ -278,10 +290,20 @@ fn decode_digest(mut rest: &[u8]) -> Option<DigestReport> {
     let mut number = || take_varint(&mut rest).ok();
     let (index, node_id) = (Index(number()?), NodeId(number()?));
     let (program_version, voters) = (number()?.try_into().ok()?, number()?.try_into().ok()?);
-    let is_voter = number().filter(|flag| *flag <= 1)? == 1;
+    let flags = number().filter(|flags| *flags <= 3)?;
+    let (is_voter, is_exact) = (flags & 1 != 0, flags & 2 != 0);
     let (numbers @ ([] | [_] | [_, _]), []) = rest.as_chunks() else { return None };
     let [digest, cost_us] = [0, 1].map(|at| numbers.get(at).copied().map(u64::from_le_bytes));
-    Some(DigestReport { index, node_id, program_version, voters, is_voter, digest, cost_us })
+    Some(DigestReport {
+        index,
+        node_id,
+        program_version,
+        voters,
+        is_voter,
+        digest,
+        is_exact,
+        cost_us,
+    })
 }
 
 #[inline(always)]
@@ -380,6 +402,7 @@ mod tests {
             encode_command(copy, Index(1), 2, 2, Position { step: 1, since: Index(9) })
         };
         let report = DigestReport {
+            is_exact: false,
             index: Index(4),
             node_id: NodeId(5),
             program_version: 6,

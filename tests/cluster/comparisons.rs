@@ -6,15 +6,17 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
 use kontiki::{
-    BoxError, Entry, Event, Fatal, Health, Replicated, Request, Role, StateMachine, StateView,
-    prometheus,
+    BoxError, Entry, Event, Fatal, Health, Remote, Replicated, Request, Role, StateMachine,
+    StateView, prometheus,
 };
 use log::Level;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, ask, ms, until, while_repeating};
+use crate::common::{
+    Cluster, ClusterBuilder, ask, ms, rejection_reason, state, until, while_repeating,
+};
 use crate::typed_checks::has_snapshot;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -80,6 +82,14 @@ fn patient() -> Value {
 
 fn has_diverged(cluster: &Cluster, node: usize) -> bool {
     matches!(cluster.status_of(node).health(), Health::Diverged { .. })
+}
+
+#[track_caller]
+fn check_refusals(cluster: &Cluster, node: usize) {
+    for request in [Command::Add(0).into(), Request::query(&()), Request::local(&())] {
+        let reason = rejection_reason(cluster.node(node), request);
+        assert!(reason.starts_with("the state of this node differs"), "{reason}");
+    }
 }
 
 fn wait_for_error(node: &str, text: &str) {
@@ -166,12 +176,14 @@ fn a_diverged_leader_hands_over_and_stays_unready_until_it_is_emptied() {
     assert!(prometheus(&[status]).contains(&format!("kontiki_diverged{{node=\"{name}\"}} 1")));
     until("another leader", || equal.iter().any(|it| cluster.status_of(*it).role == Role::Leader));
     assert!(!has_diverged(&cluster, other));
+    check_refusals(&cluster, leader);
 
     // Snapshots replace the entries of the comparison.
-    (0..200).for_each(|_| drop(ask(cluster.node(leader), Command::Add(0))));
+    (0..200).for_each(|_| drop(ask(cluster.node(other), Command::Add(0))));
     cluster.drop_node(leader);
     cluster.restart(leader);
     until("the health after a restart", || has_diverged(&cluster, leader));
+    check_refusals(&cluster, leader);
 
     cluster.drop_node(leader);
     std::fs::remove_dir_all(cluster.folder(leader)).expect("the directory exists");
@@ -181,22 +193,50 @@ fn a_diverged_leader_hands_over_and_stays_unready_until_it_is_emptied() {
 }
 
 #[test]
-fn periodic_comparisons_report_three_different_states_without_blame() {
+fn three_different_states_refuse_requests_until_one_is_restored() {
     let keys = json!({"failure_timeout_ms": 2000, "compare_every_ms": 100});
-    let cluster = start(ClusterBuilder::voters(3).named("any").keys(keys));
+    let mut cluster = start(ClusterBuilder::voters(3).named("any").durable().keys(keys));
     ask(cluster.node(0), Command::TakeAny);
     for (node, name) in cluster.names.iter().enumerate() {
         wait_for_error(name, "the states of any0, any1, any2 differ");
         let metric = format!("kontiki_different_states{{node=\"{name}\"}} 3");
         until(&metric, || prometheus(&[cluster.status_of(node)]).contains(&metric));
-        assert!(!has_diverged(&cluster, node));
+        until("the health", || has_diverged(&cluster, node));
+        check_refusals(&cluster, node);
     }
     assert_eq!(compare(&cluster, 1), [vec![], vec![0, 1, 2], vec![]]);
+    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
+    let error = remote.client_request(Request::query(&())).and_then(|it| it.wait()).unwrap_err();
+    assert!(error.to_string().contains("the state of this node differs"), "{error}");
+
+    (0..3).for_each(|node| cluster.drop_node(node));
+    let (folder, old) = (cluster.folder(1), cluster.folder(1).with_file_name("old"));
+    std::fs::rename(&folder, &old).expect("the directory exists");
+    kontiki::export(&old, &folder).expect("an export");
+    cluster.restart(1);
+    until("the node to be ready", || cluster.status_of(1).health().is_ready());
+    assert_eq!(state(cluster.node(1))["open"].as_array().map(Vec::len), Some(50));
+}
+
+#[test]
+fn a_remote_client_leaves_a_node_that_differs() {
+    let cluster = start(ClusterBuilder::voters(3).named("left").keys(patient()));
+    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
+    let owner = || {
+        let reply = remote.client_request(Request::query(&())).and_then(|it| it.wait());
+        reply.expect("an answer").value["owners"]["0"].clone()
+    };
+    assert_eq!(owner(), json!(""));
+    let leader = cluster.wait_leader();
+    ask(cluster.node(leader), Command::ReadClock(cluster.names[leader].clone()));
+    compare(&cluster, leader);
+    until("the health", || has_diverged(&cluster, leader));
+    (0..20).for_each(|_| assert_eq!(owner(), json!("")));
 }
 
 /// Takes half a minute, because it uses the default settings.
 #[test]
-fn by_default_a_difference_is_logged_and_the_node_stays_ready() {
+fn by_default_a_node_that_differs_refuses_requests() {
     let cluster = start(ClusterBuilder::voters(3).named("default").keys(patient()));
     ask(cluster.node(0), Command::ReadClock("default1".to_string()));
     let written_at = Instant::now();
@@ -205,7 +245,10 @@ fn by_default_a_difference_is_logged_and_the_node_stays_ready() {
         std::thread::sleep(Duration::from_millis(100));
     }
     cluster.names.iter().for_each(|name| wait_for_error(name, "the state of default1 differs"));
-    until("all nodes to be ready", || (0..3).all(|it| cluster.status_of(it).health().is_ready()));
+    until("the others to be ready", || {
+        [0, 2].iter().all(|it| cluster.status_of(*it).health().is_ready())
+    });
+    check_refusals(&cluster, 1);
 }
 
 /// Its view is written when the test opens the gate.

@@ -46,6 +46,7 @@ mod slow_machines;
 mod slow_shutdown;
 mod snapshots;
 mod splits;
+mod state_and_log;
 mod state_fields;
 mod state_machine;
 #[cfg(target_os = "linux")]

@@ -359,14 +359,12 @@ fn a_node_stops_if_its_state_machine_belongs_to_another_log() {
         lists.cluster.drop_node(node_index);
         fs::remove_dir_all(lists.cluster.folder(node_index)).expect("the directory exists");
     }
-    for name in &lists.cluster.names[..2] {
-        fs::remove_file(lists.files.path().join(name)).expect("the file exists");
-    }
+    // Voters with different states would create no cluster.
+    let file = |node_index: usize| lists.files.path().join(&lists.cluster.names[node_index]);
+    (1..3).for_each(|node_index| _ = fs::copy(file(0), file(node_index)).expect("a copy"));
     (0..3).for_each(|node_index| lists.cluster.restart(node_index));
-    let reason = wait_for_failure(lists.cluster.node(2));
+    let reason = wait_for_failure(lists.cluster.node(0));
     assert!(reason.contains("its state belongs to another log"), "{reason}");
-    lists.commit(0, 1);
-    assert_eq!(values(lists.cluster.node(1)), json!([0]));
 }
 
 /// The operator restores a backup to undo some commands, and keeps the storage of the state

@@ -1,5 +1,6 @@
 //! Tests nodes whose stop or restart is delayed by user code. Reviews found these cases.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -132,12 +133,13 @@ fn error_of_apply_during_a_stop_is_reported() {
     assert!(failure.contains("on purpose"), "{failure}");
 }
 
-/// A state machine whose queries panic behind the gate. Its view passes the gate, and then writes
-/// until this fails, and panics.
-struct Panicking(Gate);
+/// A state machine whose queries panic behind the gate. Its first view after the command "block"
+/// passes the gate, and then writes until this fails, and panics.
+struct Panicking(Gate, Cell<bool>);
 
 impl StateMachine for Panicking {
-    fn apply(&mut self, _: &Entry) -> Value {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        *self.1.get_mut() |= entry.value() == json!("block");
         Value::Null
     }
     fn query(&self, _: &Value) -> Value {
@@ -151,6 +153,9 @@ impl StateMachine for Panicking {
         Ok(())
     }
     fn state_view(&self) -> Result<StateView, BoxError> {
+        if !self.1.take() {
+            return Ok(Box::new(|_| Ok(())));
+        }
         let gate = self.0.clone();
         Ok(Box::new(move |out| {
             gate.pass();
@@ -168,7 +173,11 @@ fn node_blocked_in_view() -> (RaftNode, Sender<()>) {
     let (gate, closed) = Gate::new();
     let shared = gate.clone();
     let config = single_node_config().with(json!({"snapshot_every": 10})).expect("valid config");
-    let node = start_node(&config.state_machine(move |_| Panicking(shared.clone())), "single");
+    let node = start_node(
+        &config.state_machine(move |_| Panicking(shared.clone(), Cell::default())),
+        "single",
+    );
+    ask(&node, "block");
     (0..30).for_each(|number| drop(ask(&node, number)));
     gate.wait_until_reached();
     (node, closed)
@@ -200,7 +209,7 @@ fn stop_waits_for_the_view_of_the_state() {
 fn panic_is_reported_while_a_node_replaces_its_log() {
     let (gate, closed) = Gate::new();
     let shared = gate.clone();
-    let create_machine = move |_: &str| Panicking(shared.clone());
+    let create_machine = move |_: &str| Panicking(shared.clone(), Cell::default());
     let configure = move |config: Config| config.state_machine(create_machine.clone());
     let mut cluster = ClusterBuilder::voters(3).durable().relay(1).configure(configure).start();
     cluster.commit_everywhere(0, json!("before"));

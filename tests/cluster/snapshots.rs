@@ -16,8 +16,8 @@ use crate::common::machine::Tally;
 use crate::common::relay::Faults;
 use crate::common::temp_dir::disk_usage;
 use crate::common::{
-    Cluster, ClusterBuilder, ask, ms, request_error, state, until, until_some, wait_reply,
-    while_repeating,
+    Cluster, ClusterBuilder, FIRST_SNAPSHOT, ask, ms, request_error, state, until, until_some,
+    wait_reply, while_repeating,
 };
 use kontiki::{BoxError, Entry, Event, Request, RequestError, Role, StateMachine, StateView};
 use serde_json::{Value, json};
@@ -465,7 +465,8 @@ impl StateMachine for SlowView {
     fn state_view(&self) -> Result<StateView, BoxError> {
         let (applied, committed) = (self.applied, Arc::clone(&self.committed));
         Ok(Box::new(move |out| {
-            while committed.load(Ordering::SeqCst) < applied + 100 {
+            // No command is applied before the first snapshot.
+            while applied > 0 && committed.load(Ordering::SeqCst) < applied + 100 {
                 out.flush()?;
                 std::thread::sleep(ms(1));
             }
@@ -499,14 +500,17 @@ fn commands_are_applied_while_a_snapshot_is_written() {
         (0..3).all(|node_index| {
             let files = std::fs::read_dir(cluster.folder(node_index)).expect("a folder");
             let mut names = files.flatten().map(|file| file.file_name());
-            names.any(|name| name.to_string_lossy().starts_with("snapshot-"))
+            names.any(|name| {
+                name.to_string_lossy().starts_with("snapshot-") && name != FIRST_SNAPSHOT
+            })
         })
     });
-    // A view that is being written does not delay the stop.
+    // A view that is being written does not delay the end of a node.
     (0..60).for_each(|_| drop(ask(cluster.node(0), 1)));
     for node_index in 0..3 {
-        cluster.drop_node(node_index);
+        cluster.kill(node_index);
     }
+    committed.store(u64::MAX, Ordering::SeqCst);
     for node_index in 0..3 {
         cluster.restart(node_index);
     }
@@ -694,7 +698,7 @@ fn leader_replaces_a_damaged_snapshot() {
 #[test]
 fn node_stops_if_its_state_machine_ignores_a_read_error() {
     let (mut cluster, path) = cluster_with_snapshot();
-    cluster.drop_node(0);
+    cluster.kill(0);
     let node = cluster.try_new(0).expect("the snapshot is still intact");
     damage(&path);
     node.start().expect("the node starts");

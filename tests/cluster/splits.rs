@@ -451,11 +451,12 @@ fn a_node_without_a_state_machine_is_added_only_as_a_learner() {
 }
 
 #[test]
-fn a_voter_that_restarts_without_its_state_machine_does_not_lead() {
-    let mut cluster = voters(3, "plain").durable().build();
+fn a_voter_without_a_state_machine_does_not_lead() {
+    // A node that has had a state machine has a snapshot, and stops without it.
+    let mut cluster = voters(3, "plain").durable().start();
     let plain = cluster.configs[2].clone();
-    (0..3).for_each(|node_index| restart_with_tally(&mut cluster, node_index));
     cluster.commit_everywhere(0, json!("before"));
+    (0..2).for_each(|node_index| restart_with_tally(&mut cluster, node_index));
     cluster.drop_node(2);
     // With the shortest timeout, it would win each election.
     let keys = json!({"election_timeout_ms": [90, 120]});

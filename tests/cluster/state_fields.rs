@@ -75,18 +75,22 @@ fn install<O: Order>(cluster: &mut Cluster, node: usize) {
     cluster.configs[node] = cluster.configs[node].clone().state_machine(shop::<O>);
 }
 
-fn snapshots(cluster: &Cluster) -> BTreeMap<String, Vec<u8>> {
+/// Returns the index and the content. Each start deletes the older snapshots.
+fn newest_snapshot(cluster: &Cluster) -> Option<(u64, Vec<u8>)> {
     let files = fs::read_dir(cluster.folder(0)).expect("the directory exists").flatten();
-    let files = files.map(|file| (file.file_name().to_string_lossy().into_owned(), file.path()));
-    let files = files.filter(|(name, _)| name.starts_with("snapshot-") && !name.contains('.'));
-    files.map(|(name, path)| (name, fs::read(path).expect("a readable file"))).collect()
+    let read = |file: fs::DirEntry| {
+        let name = file.file_name().into_string().ok()?;
+        let index = name.strip_prefix("snapshot-")?.split_once('-')?.0.parse().ok()?;
+        Some((index, fs::read(file.path()).expect("a readable file")))
+    };
+    files.filter_map(read).max()
 }
 
 #[test]
 fn a_renamed_field_stops_the_node_until_it_has_an_alias() {
     let mut cluster = start(1);
     install::<Renamed>(&mut cluster, 0);
-    let before = snapshots(&cluster);
+    let before = newest_snapshot(&cluster);
     let node = cluster.try_new(0).expect("a node");
     let reason = match node.start() {
         Err(error) => error.to_string(),
@@ -98,7 +102,7 @@ fn a_renamed_field_stops_the_node_until_it_has_an_alias() {
     assert!(reason.contains(r#"#[serde(alias = "amount")]"#), "{reason}");
     assert!(reason.contains("no field `amount`") && !reason.contains("secret"), "{reason}");
     drop(node);
-    assert_eq!(snapshots(&cluster), before);
+    assert_eq!(newest_snapshot(&cluster), before);
 
     install::<WithAlias>(&mut cluster, 0);
     cluster.restart(0);

@@ -12,7 +12,6 @@ use kontiki::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::common::captured_log::captured_log;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
 use crate::common::{ClusterBuilder, ask, ms, request_error, until};
@@ -322,7 +321,7 @@ fn node_with_an_infinite_initial_state_can_be_restarted() {
 
 /// The library does not know whether the state is new, or shared with the previous run.
 #[test]
-fn an_initial_state_that_cannot_be_saved_causes_warnings_at_the_start_and_the_restart() {
+fn an_initial_state_that_cannot_be_saved_shows_in_the_health_at_once() {
     #[derive(Serialize, Deserialize)]
     struct Patch(Option<Option<u8>>);
     impl Replicated for Patch {
@@ -332,14 +331,11 @@ fn an_initial_state_that_cannot_be_saved_causes_warnings_at_the_start_and_the_re
             Ok(())
         }
     }
-    captured_log();
     let node = single(|config| config.state_machine(|_| Patch(Some(None))));
-    let is_warning = |line: &str| line.contains("single: the initial state cannot be saved");
-    assert!(captured_log().iter().any(|(_, line)| is_warning(line)));
-    node.stop();
-    node.start().expect("the node restarts");
-    let is_warning = |line: &str| line.contains("single: the initial state cannot be restored");
-    assert!(captured_log().iter().any(|(_, line)| is_warning(line)));
+    assert_eq!(Client::<Patch>::new(&node).command(()).wait(), Ok(()));
+    until("the health", || {
+        matches!(node.check_committed_entry().health(), kontiki::Health::SnapshotFailed { .. })
+    });
 }
 
 /// Counts in 128 bits.

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, ask, ms, request_error, state, until, until_some};
+use crate::common::{
+    Cluster, ClusterBuilder, FIRST_SNAPSHOT, ask, ms, request_error, state, until, until_some,
+};
 
 /// A state machine that keeps all its commands, and returns each one as its reply.
 #[derive(Serialize, Deserialize)]
@@ -57,9 +59,9 @@ fn history<C: Command>() -> History<C> {
     History(Vec::new())
 }
 
-/// Restarts a node with another version of the program.
+/// Restarts a node with another version of the program. After a crash, it applies its log again.
 fn install<C: Command>(cluster: &mut Cluster, node: usize) {
-    cluster.drop_node(node);
+    cluster.kill(node);
     cluster.configs[node] = cluster.configs[node].clone().state_machine(|_| history::<C>());
     cluster.restart(node);
 }
@@ -98,9 +100,11 @@ fn snapshot_failure(cluster: &Cluster) -> String {
     })
 }
 
+/// Returns whether a node has saved more than its initial state.
 pub fn has_snapshot(cluster: &Cluster, node: usize) -> bool {
     let files = std::fs::read_dir(cluster.folder(node)).expect("the directory exists");
-    let is_snapshot = |name: &str| name.starts_with("snapshot-") && !name.contains('.');
+    let is_snapshot =
+        |name: &str| name.starts_with("snapshot-") && !name.contains('.') && name != FIRST_SNAPSHOT;
     files.flatten().any(|file| is_snapshot(&file.file_name().to_string_lossy()))
 }
 
@@ -276,7 +280,7 @@ fn a_validator_refuses_commands_and_stops_the_node_at_one_in_the_log() {
     ask(cluster.node(0), 2);
     let config = cluster.configs[0].clone();
     cluster.configs[0] = config.state_machine(|_| Interpreter::<1>::default());
-    cluster.drop_node(0);
+    cluster.kill(0);
     cluster.restart(0);
     assert!(failure_of(&cluster, 0).contains("too new"));
 }
@@ -355,13 +359,18 @@ fn a_leader_that_has_skipped_a_command_hands_over() {
 }
 
 /// A state machine that stores the index of each command at once.
-#[derive(Serialize, Deserialize)]
-#[serde(bound = "")]
 struct Stored<C> {
-    #[serde(skip)]
     index: Arc<AtomicU64>,
-    #[serde(skip)]
     command: Option<C>,
+}
+
+impl<C> kontiki::Restorable for Stored<C> {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn load_snapshot(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
 }
 
 impl<C: Command> Replicated for Stored<C> {
@@ -387,7 +396,7 @@ fn a_skip_of_a_state_machine_on_disk_is_remembered() {
     fn install<C: Command>(cluster: &mut Cluster, index: &Arc<AtomicU64>) {
         let index = Arc::clone(index);
         let machine = move |_: &str| Stored::<C> { index: Arc::clone(&index), command: None };
-        cluster.drop_node(0);
+        cluster.kill(0);
         cluster.configs[0] = cluster.configs[0].clone().state_machine(machine);
         cluster.restart(0);
     }

@@ -47,6 +47,9 @@ pub use self::set_on_drop::SetOnDrop;
 /// under load.
 pub const TIMEOUT: Duration = Duration::from_secs(40);
 
+/// The name of the file with the initial state.
+pub const FIRST_SNAPSHOT: &str = "snapshot-1-0";
+
 /// Returns a loopback address that no other test uses. On Linux, each process has its own IP
 /// address. Each call in a process returns another port. The ports are below the range that systems
 /// assign automatically.
@@ -426,11 +429,17 @@ impl Cluster {
         self.nodes[node_index] = None;
     }
 
-    /// Drops these nodes as in a crash. The relay cuts them off first, because dropping a leader
-    /// would transfer its leadership. Afterwards, it restores all links.
+    /// Drops a node without a transfer of its leadership, and without a last snapshot.
+    pub fn kill(&mut self, node_index: usize) {
+        self.configs[node_index].faults().crash(&self.names[node_index]).expect("a known node");
+        self.drop_node(node_index);
+    }
+
+    /// Kills these nodes at the same moment, because the relay cuts them off first. Afterwards, it
+    /// restores all links.
     pub fn crash(&mut self, node_indexes: &[usize]) {
         node_indexes.iter().for_each(|&node_index| self.relay().cut_off(&[node_index]));
-        node_indexes.iter().for_each(|&node_index| self.drop_node(node_index));
+        node_indexes.iter().for_each(|&node_index| self.kill(node_index));
         self.relay().heal();
     }
 

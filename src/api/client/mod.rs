@@ -420,7 +420,7 @@ impl Request {
     ///
     /// - `equal`: The member has the same state as a majority of the voters.
     /// - `different`: It has another state, and reports [`Health::Diverged`](crate::Health::Diverged).
-    ///   If no state has a majority, `equal` is empty, and all nodes only log an error.
+    ///   If no state has a majority, `equal` is empty.
     /// - `unchecked`: It is down or late, has no state machine, or has another
     ///   [program version](crate::Config::program_version).
     ///

@@ -489,15 +489,13 @@ impl Config {
     /// To choose between several types, return a `Box<dyn StateMachine>`.
     ///
     /// The function is called when a node is created, when it is started again after a stop, and
-    /// when it has to continue with an empty log. It must return the initial state, because the
-    /// node then applies its log from the beginning. Only a state machine with its own persistent
-    /// storage ([`applied`](StateMachine::applied)) starts with the stored state.
+    /// when it has to continue with an empty log. In a new cluster, its result is the
+    /// [initial state](crate::guide::state_machines#the-initial-state), which may contain data. At
+    /// each later start, and in each new member, a snapshot replaces it. So the state can be stored
+    /// outside of the state machine, for example in an `Arc` or in a database.
     ///
-    /// If the state is shared with other threads, for example in an `Arc`, it still contains the
-    /// changes of earlier runs of the node. [`restore`](StateMachine::restore) is then called to
-    /// remove them. This also works if you create the node again with a clone of this config. It
-    /// needs a [`snapshot`](StateMachine::snapshot) of the initial state. If this snapshot has
-    /// failed, the node logs a warning when it starts again, and the changes are applied twice.
+    /// A log in memory ends with its node. If you create such a node again with a clone of this
+    /// config, it returns to the initial state that it had the first time.
     ///
     /// All nodes of a cluster must use the same state machine. A second call of this method
     /// replaces the function. Other clones of this config are not changed.
@@ -775,7 +773,8 @@ impl Config {
         &self,
         name: &str,
     ) -> Option<Result<Box<dyn StateMachine>, BoxError>> {
-        self.inner.state_machine_factory.as_ref().map(|factory| factory.create(name))
+        let has_disk = self.settings().data_dir.is_some();
+        self.inner.state_machine_factory.as_ref().map(|factory| factory.create(name, has_disk))
     }
 
     /// Returns an error if this node has no state machine, or one of another type than `M`.

@@ -97,7 +97,7 @@ impl fmt::Display for Failure {
                 f,
                 "the state machine had applied entry {applied} before entry {new_entry} existed, \
                  so its state belongs to another log: delete its storage, or restore it from the \
-                 same backup as the log"
+                 same backup as the log. To start a new cluster with its data, let `applied` return 0"
             ),
             Failure::CommittedContradicted { leader, index } => write!(
                 f,

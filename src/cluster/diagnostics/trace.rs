@@ -92,6 +92,8 @@ pub enum BootstrapWait {
     ForExistingCluster(Vec<String>),
     /// These voters have a state machine and this node has none, or the other way round.
     ForSameMachine(Vec<String>),
+    /// These voters have another initial state than this node.
+    ForSameState(Vec<String>),
 }
 
 impl BootstrapWait {
@@ -109,6 +111,7 @@ impl BootstrapWait {
             | BootstrapWait::ForOperator(names)
             | BootstrapWait::ForExistingCluster(names)
             | BootstrapWait::ForSameMachine(names)
+            | BootstrapWait::ForSameState(names)
             | BootstrapWait::ForSameVoters { names, .. } => names,
             BootstrapWait::ForBootstrapNode(name) => vec![name],
         }
@@ -154,6 +157,14 @@ impl fmt::Display for BootstrapWait {
                 f,
                 "cannot bootstrap the cluster: only some voters have a state machine, and this \
                  node differs from {}. Start all voters with the same state machine",
+                names.join(", ")
+            ),
+            BootstrapWait::ForSameState(names) => write!(
+                f,
+                "cannot bootstrap the cluster: the initial state of this node differs from that of \
+                 {}. Start all voters with the same state. To keep the data of one node, start it \
+                 with a config that names no other node, and add the others with `kontiki add`. If \
+                 the states are equal but their snapshots are not, implement `digest`",
                 names.join(", ")
             ),
             BootstrapWait::ForExistingCluster(names) => write!(

@@ -98,6 +98,8 @@ pub struct Profile {
     pub(super) is_only_voter_in_file: bool,
     /// Whether it has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
+    /// See `Settings::initial_state`.
+    pub(in crate::cluster) initial_state: Option<u64>,
     pub versions: SupportedVersions,
     pub priority: u8,
     /// The tags of the verified instance. `None` while they have not arrived.
@@ -183,6 +185,7 @@ impl Peer {
             forbids_bootstrap: hello.settings.forbids_bootstrap,
             is_only_voter_in_file: hello.voters == fingerprint([&alone].into_iter()),
             has_machine: hello.settings.has_machine,
+            initial_state: hello.settings.initial_state,
             versions: hello.versions,
             priority: hello.priority.unwrap_or(DEFAULT_PRIORITY),
             tags: self.profile.tags.take(),

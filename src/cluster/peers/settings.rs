@@ -24,6 +24,8 @@ pub struct Settings {
     pub forbids_bootstrap: bool,
     /// Whether the node has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
+    /// The digest of its initial state. `None` if the node has a log, or does not state this.
+    pub initial_state: Option<u64>,
 }
 
 impl Settings {

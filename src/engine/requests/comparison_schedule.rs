@@ -14,7 +14,7 @@ const PAUSE_FACTOR: u64 = 100;
 pub(crate) struct ComparisonSettings {
     /// Time between a change of the state and its comparison, in microseconds.
     pub(crate) delay_us: u64,
-    /// See `Comparison::is_binding`.
+    /// Whether each comparison counts as requested (`rsm::comparison`).
     pub(crate) is_binding: bool,
 }
 
@@ -42,6 +42,11 @@ impl Schedule {
         if std::mem::replace(&mut self.version, (newest_command, time_us)) != self.version {
             self.changed_at.get_or_insert(now);
         }
+    }
+
+    /// Requests a comparison, although the state may not have changed.
+    pub(super) fn repeat(&mut self, now: Time) {
+        self.changed_at.get_or_insert(now);
     }
 
     /// Records that a comparison of the current state has started.

@@ -9,6 +9,8 @@
 //! the leader. A newer comparison replaces the previous one. So a node starts none while one runs,
 //! and a node that is behind hashes its state only for the newest one. Two nodes can still start one
 //! each at the same time. A node then hashes again, although the first digest is not ready.
+//!
+//! A node that has diverged repeats the comparison, because the other nodes may have been replaced.
 
 use std::sync::Arc;
 
@@ -19,7 +21,6 @@ use crate::api::client::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
 
-use crate::engine::legacy;
 use crate::raft::log::Log;
 use crate::rsm::{AppliedState, Comparison, Verdict};
 use crate::types::encoding::output::Output;
@@ -47,6 +48,8 @@ pub(crate) struct Hashed {
     pub(crate) index: Index,
     /// The digest, or why it could not be computed. `Ok(None)` if the node has none.
     pub(crate) digest: Result<Option<u64>, String>,
+    /// See `DigestReport::is_exact`.
+    pub(crate) is_exact: bool,
     /// The time that this has taken in all threads, in microseconds.
     pub(crate) cost_us: u64,
 }
@@ -90,6 +93,8 @@ pub(in crate::engine) struct Comparisons<T> {
     current: Option<Arc<Comparison>>,
     started_at: Time,
     is_running: bool,
+    /// See `StateFaults::diverged_at`.
+    diverged_at: Option<Index>,
     last_result: Option<ComparisonResult>,
     /// When to call `end_due` and `send` next.
     next_attempt_at: Option<Time>,
@@ -115,6 +120,7 @@ impl<T> Comparisons<T> {
             current: None,
             started_at: Time(0),
             is_running: false,
+            diverged_at: None,
             last_result: None,
             next_attempt_at: None,
         }
@@ -167,6 +173,7 @@ impl<T> Comparisons<T> {
             voters: u8::try_from(members.voters().count()).unwrap_or(u8::MAX),
             is_voter: members.is_voter(node_id),
             digest: None,
+            is_exact: false,
             cost_us: None,
         };
         self.report = Some((report, Delivery::NEW));
@@ -182,14 +189,13 @@ impl<T> Comparisons<T> {
 
     /// Records the digest of the state. Warns of a failure, unless the last one was the same.
     pub(in crate::engine) fn on_hashed(&mut self, cluster: &mut Cluster, hashed: Hashed) {
-        let Hashed { index, digest, cost_us } = hashed;
+        let Hashed { index, digest, is_exact, cost_us } = hashed;
         if self.hashing.take_if(|hashing| *hashing == index).is_none() {
             return;
         }
         if let Some((report, _)) = &mut self.report {
             report.digest = digest.clone().unwrap_or(None);
-            let is_known = legacy::has_routine_comparisons(cluster.feature_level());
-            report.cost_us = report.digest.and(is_known.then_some(cost_us));
+            (report.is_exact, report.cost_us) = (is_exact, report.digest.and(Some(cost_us)));
         }
         let previous = std::mem::replace(&mut self.failure, digest.err());
         if let Some(reason) = self.failure.as_ref().filter(|_| self.failure != previous) {
@@ -213,6 +219,7 @@ impl<T> Comparisons<T> {
                 self.schedule.on_comparison(now);
             }
         }
+        self.diverged_at = state.faults.diverged_at;
         self.schedule.on_cost(comparison.as_ref().map_or(0, |comparison| comparison.cost_us));
         self.current.clone_from(comparison);
         self.report.take_if(|(report, _)| {
@@ -224,9 +231,17 @@ impl<T> Comparisons<T> {
             waiter.index.take_if(|own| *own <= applied && index < Some(*own));
         }
         let is_new_change = !was_changed && self.schedule.is_changed() && self.settings.is_some();
-        if self.is_running || !self.waiters.is_empty() || is_new_change {
+        let is_active = self.is_running || !self.waiters.is_empty() || self.diverged_at.is_some();
+        if is_active || is_new_change {
             self.next_attempt_at = Some(Time(0));
         }
+    }
+
+    /// Returns the comparison in which this node has diverged. While one runs without a majority, a
+    /// later report can still show that the other nodes are wrong.
+    pub(in crate::engine) fn diverged_at(&self) -> Option<Index> {
+        let undecided = self.current.as_ref().filter(|it| self.is_running && !it.has_majority());
+        self.diverged_at.filter(|index| undecided.is_none_or(|it| it.index != *index))
     }
 
     /// Ends the comparison and its requests if all members that are up have reported, or if their
@@ -286,6 +301,9 @@ impl<T> Comparisons<T> {
                 let entry = || operation::compare(self.boot_id, self.last_number);
                 wake_at(Some(propose(cluster, &mut self.start, entry, retry_interval_us, now)));
             }
+        } else if !self.is_running && self.diverged_at.is_some() {
+            self.schedule.repeat(now);
+            wake_at(self.start_scheduled(cluster, now));
         } else if !self.is_running && cluster.raft().leads() {
             wake_at(self.start_scheduled(cluster, now));
         }
@@ -299,11 +317,10 @@ impl<T> Comparisons<T> {
         if now < due_at {
             return Some(due_at);
         }
-        let number = match settings.is_binding {
-            true if cluster.accepts_operations() => self.last_number + 1,
-            false if legacy::has_routine_comparisons(cluster.feature_level()) => ROUTINE_NUMBER,
-            _ => return None,
-        };
+        if !cluster.accepts_operations() {
+            return None;
+        }
+        let number = if settings.is_binding { self.last_number + 1 } else { ROUTINE_NUMBER };
         let operations = vec![operation::compare(self.boot_id, number)];
         if !cluster.propose_all(Propose { retry: false, operations }) {
             return Some(now.plus(self.retry_interval_us));

@@ -17,6 +17,7 @@
 //! - A comparison of the states is accepted when this node finds it committed (`comparisons`).
 //!
 //! While the cluster is split (`cluster::splits`), commands and linearizable queries end at once.
+//! While the state of this node has diverged (`rsm::comparison`), local queries do so, too.
 //!
 //! Each request ends with a reply or an error, at the latest at its deadline. The error is
 //! `Unknown` if the request may have taken effect. After any other error, the request certainly has
@@ -28,8 +29,8 @@ mod comparisons;
 mod conf_changes;
 mod queries;
 
-use crate::api::client::{RawReply, Request, RequestKind, RequestResult};
-use crate::api::error::RequestError;
+use crate::api::client::{RawReply, Request, RequestKind, RequestResult, StateQuery};
+use crate::api::error::{RequestError, STATE_HAS_DIVERGED};
 use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::cluster::{Cluster, Service};
 use crate::rsm::SessionOutcome;
@@ -139,6 +140,7 @@ pub(crate) struct PendingRequests<T> {
     pub(crate) queries: Queries<T>,
     pub(crate) conf_changes: ConfChanges<T>,
     pub(super) comparisons: Comparisons<T>,
+    has_diverged: bool,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
 }
@@ -158,6 +160,7 @@ impl<T> PendingRequests<T> {
             queries: Queries::new(retry_interval_us),
             conf_changes: ConfChanges::new(retry_interval_us),
             comparisons: Comparisons::new(own.boot_id, timeout_us, retry_interval_us),
+            has_diverged: false,
             results: Vec::new(),
         }
     }
@@ -167,6 +170,15 @@ impl<T> PendingRequests<T> {
         let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
         let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
         match request.kind {
+            RequestKind::Command { .. } if self.has_diverged => {
+                self.results.push((ticket, Err(diverged())));
+            }
+            // A backup needs a lookup that finds nothing.
+            RequestKind::Read { query, .. }
+                if self.has_diverged && !matches!(query, StateQuery::Id(_)) =>
+            {
+                self.results.push((ticket, Err(diverged())));
+            }
             RequestKind::Command { buf } => {
                 self.commands.add(ticket, deadline, buf, request.pinned_since);
             }
@@ -256,6 +268,17 @@ impl<T> PendingRequests<T> {
         self.conf_changes.send(cluster, now);
     }
 
+    /// Ends all commands and queries if the state of this node has just diverged, and refuses new
+    /// ones as long as this lasts.
+    pub(super) fn follow_divergence(&mut self) {
+        let had_diverged = self.has_diverged;
+        self.has_diverged = self.comparisons.diverged_at().is_some();
+        if self.has_diverged && !had_diverged {
+            self.results.extend(self.commands.take_all().map(|command| command.fail(diverged)));
+            self.results.extend(self.queries.take_all().map(|it| (it, Err(diverged()))));
+        }
+    }
+
     /// Ends the commands for which the feature level of the cluster is too low. The state of this
     /// node contains everything that was committed before `fresh_at`.
     pub(super) fn refuse_above_level(&mut self, cluster: &Cluster, fresh_at: Time) {
@@ -317,6 +340,9 @@ impl<T> PendingRequests<T> {
         if let (Some(fresh_at), Ok(reply)) = (query.fresh_at, &mut result) {
             reply.set_age_us(now.since(fresh_at));
         }
+        if self.has_diverged && result.is_ok() {
+            result = Err(diverged());
+        }
         self.results.push((query.ticket, result));
         None
     }
@@ -339,6 +365,10 @@ impl<T> PendingRequests<T> {
             false => results.append(&mut self.results),
         }
     }
+}
+
+fn diverged() -> RequestError {
+    RequestError::Unavailable { reason: STATE_HAS_DIVERGED.to_string() }
 }
 
 /// Like `deadline_error`, for a request that needs an entry with an operation.

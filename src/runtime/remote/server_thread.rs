@@ -145,9 +145,13 @@ impl NodeHost {
 impl Host for NodeHost {
     fn pong(&self) -> Pong {
         let (status, cluster) = (self.node().status(), self.mailbox.published.lock().cluster);
+        // Clients prefer any other node to one without a leader.
+        let is_working = status.details.diverged_at.is_none() && status.leader.is_some();
+        let role =
+            if is_working || status.role != Role::Leader { status.role } else { Role::Follower };
         let voters = status.members.into_iter().filter(|member| member.is_voter());
         Pong {
-            standing: Standing::of(status.role, status.leader.is_some()),
+            standing: Standing::of(role, is_working),
             term: status.term,
             // A node that is far behind knows more than its own log shows.
             commit_index: status

@@ -214,6 +214,10 @@ fn check_majority_on_disk(
         return broken(&COMMIT_RULE, "commits without a configuration".to_string());
     };
     let entry_term = cluster.raft().log().term_at(index);
+    // No log of the cluster can have another entry in the place of the bootstrap record.
+    if entry_term == Some(Term(0)) && index == Index(1) {
+        return Ok(());
+    }
     ensure(&COMMIT_RULE, entry_term == Some(term), || {
         format!("commits {index}, which has term {entry_term:?}, in term {term}")
     })?;

@@ -235,6 +235,7 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         // Taking further bytes would change the meaning of the stored inputs.
         forbids_bootstrap: voters & 1 == 1,
         has_machine: (voters & 2 == 2).then_some(voters & 4 == 4),
+        initial_state: (voters & 8 == 8).then_some(voters),
     };
     Message::Hello(Hello {
         name,

@@ -232,7 +232,17 @@ impl Nemesis {
         }
         world.crash(node_index);
         world.lose_log(node_index);
-        world.nodes[node_index].machine_storage = Arc::default();
+        // The storage of the state machine may survive, unless the node may have to bootstrap again.
+        match self.extra_losses == 0
+            && !world.history.committed_entries().is_empty()
+            && world.now % 3 > 0
+        {
+            true if world.now % 3 == 1 => {
+                world.nodes[node_index].machine_storage.lock().make_foreign()
+            }
+            true => {}
+            false => world.nodes[node_index].machine_storage = Arc::default(),
+        }
         self.start_at[node_index] = world.now + world.rng.between(0, 1_500 * MS);
     }
 

@@ -6,10 +6,11 @@ use crate::api::error::RequestError;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::ClusterConfig;
-use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, Persistence};
+use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, PendingSnapshot, Persistence};
 use crate::raft::{PersistedState, RaftConfig};
-use crate::rsm::ReplicatedState;
+use crate::rsm::{ReplicatedState, initial_digest};
 use crate::types::ids::NodeInstance;
+use crate::types::snapshot::Snapshot;
 
 use super::super::apply_checker::{MachineErrors, RecordingStateMachine};
 use super::super::clock::Clock;
@@ -49,12 +50,23 @@ impl SimWorld {
             .map(|make| self.recording_state_machine(node_index, make, errors.clone()));
         let limits = self.scenario.reply_limits();
         let name = &self.nodes[node_index].name;
-        let rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
+        let initial_state = machine.as_deref().filter(|_| last.0 == 0).and_then(initial_digest);
+        let mut rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
+        match self.disks[&node_id].is_foreign_state(&saved, rsm.machine.contains()) {
+            Ok(true) => rsm.machine.mark_foreign(),
+            Ok(false) => {}
+            Err(error) => {
+                self.trace_node(node_index, || format!("cannot start: {error}"));
+                self.disk(node_index).stop();
+                return Ok(false);
+            }
+        }
         let (applier, apply_thread) = match self.make.is_some() {
             true => (Applier::elsewhere(&rsm), Some(SimApplyThread { rsm, job: None, errors })),
             false => (Applier::here(rsm), None),
         };
-        let config = self.engine_config(node_index);
+        let mut config = self.engine_config(node_index);
+        config.cluster.initial_state = initial_state;
         #[cfg(test)]
         let config = (self.env.adjust_config)(config, self.scenario.seed, boot_id.0);
         let now = clock.shows(self.now);
@@ -85,10 +97,23 @@ impl SimWorld {
         let node = self.nodes[node_index].name.clone();
         let apply_history = self.apply_history.clone().unwrap_or_default();
         let storage = Arc::clone(&self.nodes[node_index].machine_storage);
-        let storage = self.scenario.persistent_machines.then_some(storage);
+        let stores_index = self.scenario.persistent_machines;
+        let storage = (stores_index || self.scenario.has_external_states()).then_some(storage);
         let machine = make(&node);
-        let recording =
-            RecordingStateMachine { machine, apply_history, node, last: 0, storage, errors };
+        let recording = RecordingStateMachine {
+            machine,
+            apply_history,
+            node,
+            last: 0,
+            has_initial_data: self.scenario.has_initial_data(node_index),
+            digest_salt: self
+                .scenario
+                .has_exact_digests()
+                .then(|| Arc::clone(&self.nodes[node_index].digest_salt)),
+            storage,
+            stores_index,
+            errors,
+        };
         Box::new(recording.open())
     }
 
@@ -115,6 +140,7 @@ impl SimWorld {
             cluster: ClusterConfig {
                 bootstrap_by_majority: members::can_bootstrap_by_majority(self, node_index),
                 unapplied,
+                has_machine: self.make.is_some(),
                 sees_closed_ports: self.closed_port_permille != (0, 0),
                 unix_start_us: Some(1_800_000_000_000_000),
                 max_feature_level,
@@ -164,15 +190,36 @@ impl SimWorld {
 
     /// Like `stop`, but answers the pending requests with `reason`.
     fn stop_with(&mut self, node_index: usize, reason: &RequestError) -> StepResult {
-        let Some(running) = self.nodes[node_index].running.take() else { return Ok(()) };
+        let Some(mut running) = self.nodes[node_index].running.take() else { return Ok(()) };
         self.env.trace.mark([self.now, 2, node_index as u64, 0]);
         self.trace_node(node_index, || "stopped".to_string());
+        let is_clean = *reason == RequestError::Stopped && running.engine.failure().is_none();
+        let snapshot =
+            is_clean.then(|| self.write_last_snapshot(node_index, &mut running)).flatten();
+        if self.scenario.disks && snapshot.is_some() {
+            running.pending_snapshot.clone_from(&snapshot);
+        }
         self.finish_writes(node_index, &running);
         let saved = self.stop_engine(node_index, running, reason)?;
         if !self.scenario.disks {
-            self.nodes[node_index].memory = Some(saved);
+            let snapshot = snapshot.or(saved.snapshot);
+            self.nodes[node_index].memory = Some(PersistedState { snapshot, ..saved });
         }
         Ok(())
+    }
+
+    /// Writes the snapshot of a node that stops, if it needs one and there is no error.
+    fn write_last_snapshot(
+        &mut self,
+        node_index: usize,
+        running: &mut RunningNode,
+    ) -> Option<Snapshot> {
+        let rsm = &mut running.apply_thread.as_mut()?.rsm;
+        let pending = PendingSnapshot::new(rsm, running.engine.last_snapshot(rsm)?).ok()?;
+        match self.scenario.disks {
+            true => self.disk(node_index).write_snapshot(pending).ok(),
+            false => pending.write(|_| Ok(Vec::new()), || false).ok(),
+        }
     }
 
     /// Stops a node that has failed because of an injected fault, as a real node does. After any
@@ -205,19 +252,19 @@ impl SimWorld {
     pub(super) fn stop_engine(
         &mut self,
         node_index: usize,
-        running: RunningNode,
+        mut running: RunningNode,
         reason: &RequestError,
     ) -> Result<PersistedState, Box<Violation>> {
         for ticket in running.queued_requests() {
             self.on_answer(node_index, ticket, Err(reason.clone()))?;
         }
         let mut output = EngineOutput::default();
-        let saved = running.engine.stop(reason, &mut output);
+        running.engine.stop(reason, &mut output);
         for (ticket, answer) in output.results {
             self.on_answer(node_index, ticket, answer)?;
         }
         self.stop_server(node_index)?;
-        Ok(saved)
+        Ok(running.engine.into_saved())
     }
 
     /// Crashes a node. Its pending writes are completed only up to a random point.

@@ -1,11 +1,13 @@
 //! A step of a node. Executes the output of the engine like the event loop of a real node, and
 //! checks all properties.
 
+use std::sync::atomic::Ordering;
+
 use crate::cluster::diagnostics::trace::TraceEvent;
 use crate::cluster::wire::codec::decode_message;
 use crate::cluster::wire::message::Envelope;
 use crate::engine::{EngineOutput, read_chunk};
-use crate::sim::checker::check_engine_bounds;
+use crate::sim::checker::{check_engine_bounds, ensure};
 use crate::sim::scenario::Load;
 use crate::threads::program_log::Fields;
 use crate::transport::crypto::DatagramSealer;
@@ -14,6 +16,7 @@ use crate::transport::frame;
 use crate::transport::testing::{datagrams, whole_message};
 
 use super::super::conditions;
+use super::super::node::DIVERGED_NODES_REFUSE;
 use super::super::scenario::site_of;
 use super::{NodeWork, SimWorld, StepResult, WorldEvent};
 
@@ -25,8 +28,14 @@ impl SimWorld {
         let now = self.now;
         let mut output = std::mem::take(&mut self.output);
         let Some(running) = self.nodes[node_index].running.as_mut() else { return Ok(()) };
+        let had_diverged = running.has_diverged();
         let time = running.process_inputs(now);
         running.engine.flush(&mut output, time);
+        let must_refuse = had_diverged && running.has_diverged();
+        let reply = output.results.iter().find(|(_, result)| must_refuse && result.is_ok());
+        let refusal_result =
+            ensure(&DIVERGED_NODES_REFUSE, reply.is_none(), || format!("{reply:?}"));
+        self.verify(Some(node_index), refusal_result)?;
         let overload_us = match self.nodes[node_index].max_overload_us {
             0 => 0,
             max_us => self.rng.between(0, max_us),
@@ -65,7 +74,9 @@ impl SimWorld {
         self.verify(Some(node_index), bounds_result)?;
         self.verify(Some(node_index), contact_result)?;
         self.verify(Some(node_index), sleep_result)?;
-        self.verify(Some(node_index), comparison_result)?;
+        if self.nodes.iter().all(|node| node.digest_salt.load(Ordering::Relaxed) == 0) {
+            self.verify(Some(node_index), comparison_result)?;
+        }
         let versions_result = self.check_versions(node_index);
         self.verify(Some(node_index), versions_result)?;
         if let Some(apply_history) = &self.apply_history {

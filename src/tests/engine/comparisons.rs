@@ -10,7 +10,7 @@ use crate::rsm::ReplicatedState;
 use crate::sim::harness::SECOND;
 use crate::types::ids::{Index, NodeId};
 use crate::types::operation::{self, DigestReport};
-use crate::{Entry, Fatal, Replicated, Request};
+use crate::{Entry, Fatal, Replicated};
 
 #[derive(Serialize, Deserialize)]
 struct Sum(u64);
@@ -70,6 +70,7 @@ fn the_slowest_member_spends_a_hundredth_of_its_time_on_comparisons() {
     let (mut cluster, leader) = start([0; 3], None);
     seconds_until_comparison(&mut cluster);
     let report = DigestReport {
+        is_exact: false,
         index: last_comparison(&cluster).expect("a comparison"),
         node_id: NodeId(1 << 40),
         program_version: 0,
@@ -84,13 +85,20 @@ fn the_slowest_member_spends_a_hundredth_of_its_time_on_comparisons() {
 }
 
 #[test]
-fn only_a_requested_comparison_marks_a_node_as_diverged() {
-    let (mut cluster, leader) = start([1, 0, 0], None);
+fn a_routine_comparison_of_exact_digests_marks_a_node_as_diverged() {
+    let (mut cluster, _) = start([1, 0, 0], None);
     seconds_until_comparison(&mut cluster);
     cluster.run_for(10 * SECOND);
     assert_eq!(cluster.nodes[0].last_comparison().expect("a result").different, ["node0"]);
-    assert_eq!(cluster.nodes[0].state_faults().diverged_at, None);
-    assert_eq!(cluster.wait_for_leader(None), leader);
-    cluster.request(1, Request::compare_states());
-    cluster.run_until(SECOND, |cluster| cluster.nodes[0].state_faults().diverged_at.is_some());
+    let has_diverged = |node: usize| cluster.nodes[node].state_faults().diverged_at.is_some();
+    assert_eq!([0, 1, 2].map(has_diverged), [true, false, false]);
+    assert_ne!(cluster.wait_for_leader(None), 0);
+}
+
+/// The previous release hashes values in another way.
+#[test]
+fn values_are_not_compared_at_feature_level_4() {
+    let (mut cluster, _) = start([1, 0, 0], Some(4));
+    seconds_until_comparison(&mut cluster);
+    assert_eq!(cluster.nodes[0].last_comparison().expect("a result").unchecked.len(), 3);
 }

@@ -135,7 +135,8 @@ fn next_start_deletes_the_log_before_the_snapshot() {
             engine.flush(&mut output, now);
         }
     }
-    let saved = engine.stop(&RequestError::Stopped, &mut output);
+    engine.stop(&RequestError::Stopped, &mut output);
+    let saved = engine.into_saved();
     let snapshot = saved.snapshot.as_ref().expect("a snapshot").id.index;
     assert!(snapshot.0 >= 40 && saved.log.base_index() == Index(0));
 

@@ -120,13 +120,18 @@ pub(super) fn instance(number: u64) -> NodeInstance {
 }
 
 pub(super) fn rsm_with(own: NodeInstance, limits: &ReplyLimits) -> ReplicatedState {
-    ReplicatedState::with_limits(
-        "node0",
-        own,
-        Some(Box::new(TextMachine::default())),
-        Vec::new(),
-        limits,
-    )
+    at_level_3(own, Box::new(TextMachine::default()), limits)
+}
+
+/// Request ids have no fingerprints at this level. The tests of fingerprints raise it.
+pub(super) fn at_level_3(
+    own: NodeInstance,
+    machine: Box<dyn StateMachine>,
+    limits: &ReplyLimits,
+) -> ReplicatedState {
+    let mut rsm = ReplicatedState::with_limits("node0", own, Some(machine), Vec::new(), limits);
+    rsm.set_feature_level(3);
+    rsm
 }
 
 fn new_rsm() -> ReplicatedState {

@@ -63,13 +63,7 @@ impl StateMachine for HashMachine {
 }
 
 pub(super) fn with_hash_machine(own: NodeInstance, limits: &ReplyLimits) -> ReplicatedState {
-    ReplicatedState::with_limits(
-        "node0",
-        own,
-        Some(Box::new(HashMachine::default())),
-        Vec::new(),
-        limits,
-    )
+    super::at_level_3(own, Box::new(HashMachine::default()), limits)
 }
 
 /// Returns a node whose state machine has its own storage, and the number of times that the state
@@ -244,9 +238,10 @@ fn a_state_machine_with_newer_state_is_not_restored() {
     for (applied_index, is_restored) in [(0, 1), (1, 1), (2, 0), (3, 0)] {
         let (mut rsm, restored) = with_persistent_machine(applied_index);
         assert_eq!(restore(&mut rsm, &bytes).len(), 2);
+        let contains = if is_restored == 1 { 0 } else { applied_index };
         assert_eq!(
             (rsm.machine.contains().0, restored.load(Ordering::Relaxed)),
-            (applied_index, is_restored)
+            (contains, is_restored)
         );
         let expected = if is_restored == 1 { total(&origin) } else { json!(5) };
         assert_eq!(total(&rsm), expected, "applied before: {applied_index}");
@@ -315,7 +310,8 @@ fn nodes_with_and_without_a_state_machine_refuse_each_others_snapshots() {
     }
     let mut restored = plain();
     restore(&mut restored, &snapshot(&without));
-    assert_eq!((restored.digest(), total(&restored)), (without.digest(), json!(6)));
+    assert_eq!(restored.digest(), without.digest());
+    assert_eq!(restored.query(b"0").expect("it is JSON").decode().value, json!(6));
     assert_eq!(restored.newest().and_then(Entry::id), Some("b"));
 }
 

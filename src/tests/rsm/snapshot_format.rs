@@ -202,6 +202,7 @@ fn the_encoding_matches_the_documented_format() {
 #[test]
 fn fingerprints_and_refusals_match_the_documented_format() {
     let mut rsm = plain();
+    rsm.set_feature_level(3);
     let log = [open(1), with_id(1, 0, "a", 5), TestEntry::Level(4), with_id(1, 1, "b", 5)];
     log.iter().for_each(|entry| drop(step(&mut rsm, 1, entry)));
     step(&mut rsm, 1, &with_id(1, 2, "b", 6));
@@ -287,6 +288,7 @@ fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
         for (index, node_id) in (2..).zip([own, NodeId(77), NodeId(78)]) {
             let digest = Some(u64::from(node_id == own));
             let report = DigestReport {
+                is_exact: false,
                 index: Index(1),
                 node_id,
                 program_version: 0,
@@ -313,7 +315,6 @@ fn impossible_headers_are_refused() {
         ("a skipped command that does not exist", "skipped_until: 9", |fields| {
             fields.skipped_until = 9
         }),
-        ("a needless version", "not necessary", |fields| fields.version = 8),
         ("a comparison after the last entry", "diverged_at", |fields| {
             (fields.version, fields.diverged_at) = (8, 10);
         }),

@@ -4,6 +4,7 @@
 //! settings. `fuzz` runs the fuzz drivers, and `linearizability` tests the checker of histories.
 
 mod cases;
+mod differences;
 mod effects;
 mod export;
 mod fuzz;

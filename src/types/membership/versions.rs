@@ -34,8 +34,9 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
 /// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures, the
 /// fingerprints of commands in version 10 of the replicated state (`rsm::fingerprint`), the refusal
 /// of unknown fields (`encoding::fields`), the time of creation in memberships, and routine
-/// comparisons (`engine::legacy`).
-pub const FEATURE_LEVEL: u32 = 4;
+/// comparisons. Level 5 adds a digest that skips empty fields (`encoding::shape`), and the flag of an
+/// exact digest (`rsm::comparison`).
+pub const FEATURE_LEVEL: u32 = 5;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 4;
 

@@ -21,6 +21,7 @@
 //!    11  return        no content; present if `wants_return` is true
 //!    12  machine kind  UTF-8
 //!    13  led voter     UTF-8
+//!    14  initial state 8 digest
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -50,6 +51,7 @@ const REFUSAL: u64 = 10;
 const RETURN: u64 = 11;
 const MACHINE_KIND: u64 = 12;
 const LEADER: u64 = 13;
+const INITIAL_STATE: u64 = 14;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -80,6 +82,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
     let lost_log = hello.confirms_lost_log.then_some(&[][..]);
     let machine = hello.settings.has_machine.map(|has_machine| [u8::from(has_machine)]);
     let (priority, refusal) = (hello.priority.map(|it| [it]), hello.refusal.map(|it| [it as u8]));
+    let initial_state = hello.settings.initial_state.map(u64::to_le_bytes);
     let mut address = Vec::new();
     hello.address.iter().for_each(|it| put_address(it, &mut address));
     let extensions = [
@@ -96,6 +99,7 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (RETURN, hello.wants_return.then_some(&[][..])),
         (MACHINE_KIND, hello.machine_kind.as_ref().map(String::as_bytes)),
         (LEADER, hello.led_voter.as_ref().map(String::as_bytes)),
+        (INITIAL_STATE, initial_state.as_ref().map(|digest| &digest[..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -142,6 +146,7 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             RETURN => hello.wants_return = true,
             MACHINE_KIND => hello.machine_kind = Some(take_text(&mut extension, MAX_KIND_BYTES)?),
             LEADER => hello.led_voter = Some(take_text(&mut extension, MAX_NAME_BYTES)?),
+            INITIAL_STATE => hello.settings.initial_state = Some(extension.u64()?),
             _ => continue,
         }
         extension.finish()?;
