@@ -344,7 +344,7 @@ fn a_value_that_would_change_is_refused() {
         ("-170141183460469231731687303715884105729", "would become -1.7014118346046923e+38"),
         ("1e999", "out of range"),
         (r#""\ud800""#, "hex escape"),
-        (r#"{"$serde_json::private::RawValue":"1"}"#, "reserved"),
+        (r#"{"$serde_json::private::RawValue":"1"}"#, "nesting of RawValue"),
         ("3.14159265358979323846", "would become 3.141592653589793"),
         (r#"{"a":1,"b":{"a":2},"\u0061":3}"#, r#"the key "a" twice"#),
         (&deep, "127 levels"),
