@@ -116,7 +116,11 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
             process::exit(1);
         }
     });
-    let watch = |version| Vec::from_iter((0..WATCHES).map(|_| map.changes_since(version)));
+    // A watch that nobody polls ends after one round, and needs a further request afterwards.
+    let watch = |version| {
+        let watches = (0..WATCHES).map(|_| map.changes_since(version));
+        Vec::from_iter(watches.map(|watch| thread::spawn(move || watch.wait())))
+    };
     let mut watches = watch(map.put("key", &0).wait()?);
     let (mut pending, mut answered, mut check_at) = (VecDeque::new(), 0, None);
     loop {
@@ -133,7 +137,7 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
         if check_at.take_if(|due| answered >= due.0 && rounds >= due.1).is_some() {
             let version = map.put("key", &answered).wait()?;
             for watch in std::mem::replace(&mut watches, watch(version)) {
-                assert_eq!(watch.wait()?.changed["key"].value, answered);
+                assert_eq!(watch.join().expect("no panic")?.changed["key"].value, answered);
             }
             let owner = lock.owner().wait()?.ok_or("no owner")?;
             assert_eq!((owner.token, owner.value()?), (guard.token(), Some([7])));
