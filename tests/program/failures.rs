@@ -129,7 +129,7 @@ fn a_cluster_continues_after_each_node_has_skipped_a_command() {
         let config = config.on_commit(move |_, it| committed.lock().unwrap().push(it.value()));
         config.state_machine(|_| Sum::default())
     };
-    let cluster = ClusterBuilder::voters(2).durable().configure(configure).start();
+    let mut cluster = ClusterBuilder::voters(2).durable().configure(configure).start();
     let leader = cluster.wait_leader();
     let sum = Client::<Sum>::new(cluster.node(leader));
     assert_eq!(sum.command(1).wait(), Ok(1));
@@ -156,6 +156,9 @@ fn a_cluster_continues_after_each_node_has_skipped_a_command() {
     let Err(RequestError::NoReply { reason, .. }) = retry else { panic!("{retry:?}") };
     assert_contains(&reason, "an operator has skipped");
     assert_eq!(sum.command(2).wait(), Ok(3));
+
+    let new = cluster.add_voter(0);
+    assert_eq!(Client::<Sum>::new(cluster.node(new)).query(|sum| sum.0).wait(), Ok(3));
     assert!(!committed.lock().unwrap().contains(&json!(13)));
 }
 
@@ -165,9 +168,11 @@ fn skip_refuses_other_entries_and_running_nodes() {
     let folder = cluster.folder(0);
     let refuses = |index, reason| assert_contains(&run("skip", &folder, Some(index), 1), reason);
     refuses(index + 1_000, "this log does not have it");
-    refuses(index - 1, "this node has applied it");
-    // The session of the commands was opened here.
-    refuses(index - 2, "it is no command");
+    let entries = finish(kontiki().args(["inspect", "--all"]).arg(&folder), 4);
+    let first = entries.lines().find(|line| line.ends_with("command, 1")).expect(&entries);
+    let first: u64 = first.split([' ', ',']).find_map(|it| it.parse().ok()).expect(first);
+    refuses(first, "this node has applied it");
+    refuses(first - 1, "it is no command");
     run("skip", &folder.join("missing"), Some(index), 1);
     assert!(!has_file(&folder, "missing") && !has_file(&folder, "skip-"));
 
