@@ -44,8 +44,10 @@ fn metrics_show_requests_disks_and_members() {
     for name in ["kontiki_write_seconds", "kontiki_apply_seconds", "kontiki_leader_changes_total"] {
         assert!(sum(node, name) >= 1.0, "{name}");
     }
-    assert!(sum(node, "kontiki_disk_bytes") > 0.0);
-    assert_eq!(sum(node, "kontiki_disk_free_bytes") > 0.0, cfg!(unix), "it is missing on Windows");
+    until("a measurement of the disk", || sum(node, "kontiki_disk_bytes") > 0.0);
+    until("the free space, which is missing on Windows", || {
+        (sum(node, "kontiki_disk_free_bytes") > 0.0) == cfg!(unix)
+    });
     until("both followers to confirm all entries", || {
         metrics(node, "kontiki_peer_lag_entries").len() == 2
             && sum(node, "kontiki_peer_lag_entries") == 0.0

@@ -237,7 +237,7 @@ impl ClusterBuilder {
         self
     }
 
-    /// Makes the election timeout so long that a busy host causes no election. Call it after `keys`.
+    /// Sets a long election timeout, so that a busy host causes no election. Call it after `keys`.
     pub fn without_elections(mut self) -> ClusterBuilder {
         self.keys["election_timeout_ms"] = json!([15_000, 30_000]);
         self

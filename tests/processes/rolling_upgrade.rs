@@ -170,6 +170,7 @@ fn with_max_feature_level_all_nodes_can_return_to_the_previous_release() {
 
 /// Covers each mix of the two builds, with a leader of each build.
 #[test]
+#[ignore = "host test: root"]
 fn an_upgrade_and_a_rollback_work_under_load_and_loss_with_each_leader() {
     let Some(release) = released("node") else { return };
     let loss = "iptables -A INPUT -p udp -m statistic --mode random --probability 0.01 -j DROP";
@@ -205,6 +206,7 @@ fn foreign_program() -> PathBuf {
 
 /// The secret matters, because each processor has its own code for the encryption.
 #[test]
+#[ignore = "host test: real time"]
 fn a_node_on_another_processor_leads_and_follows() {
     let secret = "3c9d1f7a5be2486091c7d3f0a8b46e215d7f09c3e1a6b8427f5d03e9c4a1b6d8";
     let keys = json!({"secret": secret, "snapshot_every": 1_000_000});
@@ -215,6 +217,7 @@ fn a_node_on_another_processor_leads_and_follows() {
 }
 
 #[test]
+#[ignore = "host test: real time"]
 fn a_node_restores_the_snapshots_of_another_processor() {
     let upgrade = Upgrade::from_program(&foreign_program(), json!({"snapshot_every": 10}));
     exchange_snapshots(upgrade, foreign_program());
