@@ -19,7 +19,7 @@ _MAX_CHECKED_CALLS = 1024
 
 
 class Driver:
-    """An exception that a method of the driver raises stops the node, except in `digest`."""
+    """An exception that a method of the driver raises stops the node."""
 
     def __init__(self, create: Callable[[], object]) -> None:
         self._state = self._new_state(create)
@@ -73,7 +73,10 @@ class Driver:
         if callable(own) and kind_of(cls, "digest") is None:
             content = own(self._state)
         elif cls.snapshot is Replicated.snapshot:
-            content = values_of(self._state)
+            try:
+                content = values_of(self._state)
+            except (TypeError, ValueError, RecursionError):
+                return None  # the snapshot fails too, and its error has the path of the value
         else:
             return None
         if not isinstance(content, int | bytes):

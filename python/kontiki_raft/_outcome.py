@@ -55,9 +55,10 @@ def _is_system_error(error: BaseException) -> bool:
     if isinstance(error, OSError):
         return isinstance(error.errno, int)
     if "sqlite3" in sys.modules and isinstance(error, sys.modules["sqlite3"].Error):
-        if (code := getattr(error, "sqlite_errorcode", None)) is not None:
-            return code & 0xFF in _SQLITE_FAULTS  # the higher bits have details
-        return str(error) in _SQLITE_FAULTS.values()
+        if sys.version_info < (3, 11):
+            return str(error) in _SQLITE_FAULTS.values()
+        code = getattr(error, "sqlite_errorcode", 0)
+        return code & 0xFF in _SQLITE_FAULTS  # the higher bits have details
     return isinstance(error, MemoryError)
 
 

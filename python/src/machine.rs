@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +58,7 @@ impl PythonClass {
     /// Calls a function of the class that has no reply. A panic is the only way to stop the node.
     fn notify(&self, arguments: impl for<'py> PyCallArgs<'py>) {
         if let Err(reason) = self.call::<Option<String>>("notify", arguments) {
-            std::panic::resume_unwind(Box::new(reason));
+            resume_unwind(Box::new(reason));
         }
     }
 }
@@ -154,8 +155,8 @@ impl Replicated for PythonClass {
     }
 
     fn digest(&self) -> Option<u64> {
-        let digest = self.call("digest", ());
-        digest.inspect_err(|error| log::warn!("the state has no digest: {error}")).ok()?
+        // After `None`, this node would compare a hash of its snapshot with the digests of the others.
+        self.call("digest", ()).unwrap_or_else(|reason| resume_unwind(Box::new(reason)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 import time
 
-from support import NAMES, Workers
+from support import NAMES, Workers, eventually
 
 from kontiki_raft import Client, Config, Remote
 
@@ -25,6 +25,7 @@ def test_a_command_that_depends_on_the_order_of_a_set_is_found(cluster_file, spa
     while not all(it.details["different_states"] for it in remote.statuses().values()):
         assert time.monotonic() < end, "no comparison within a minute"
         time.sleep(0.5)
-    assert {status.health for status in remote.statuses().values()} == {"ready"}
+    # No state has a majority.
+    eventually(lambda: {status.health for status in remote.statuses().values()} == {"diverged"})
     for child in children:
         assert "`apply` is not deterministic" in child.communicate("\n", timeout=40)[1]

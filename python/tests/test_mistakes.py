@@ -300,8 +300,9 @@ stock.everything().wait()
 SharedClient(cluster).queue("jobs").push("x" * 300_000)
 input()
 """
-    # A busy machine also warns that the state machine is behind.
-    lines = (line for line in spawn(PRELUDE + program, source).stderr if "behind" not in line)
+    # A busy machine also warns that the state machine is behind, and reports the end of this.
+    errors = spawn(PRELUDE + program, source).stderr
+    lines = (line for line in errors if "behind" not in line and "caught up" not in line)
     assert 'it has raised KeyError with the arguments ["nails"]' in next(lines)
     assert "nobody waits for the call push" in next(lines)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import NAMES, eventually
+from support import NAMES, eventually, free_ports
 
 from kontiki_raft import (
     Client,
@@ -18,8 +18,10 @@ from kontiki_raft import (
     Error,
     Fatal,
     RaftNode,
+    Remote,
     Replicated,
     Request,
+    RequestError,
     command,
     query,
 )
@@ -163,6 +165,22 @@ def test_a_digest_ignores_empty_attributes_and_the_order_of_keys() -> None:
     assert len({digest(a=value) for value in values}) == len(values)
 
 
+def test_a_state_that_cannot_be_saved_has_no_digest() -> None:
+    driver = Driver(Counter)
+    driver.notify("__setattr__", "count", {1})
+    assert driver.digest() is None
+
+
+def test_an_exception_in_digest_stops_the_node() -> None:
+    class Broken(Counter):
+        def digest(self) -> int:
+            return 1 // (1 - self.count)
+
+    with RaftNode(Config.local(["a"]).replace(compare_every_ms=100), "a", Broken) as node:
+        Client(node).add(1).wait()
+        assert "ZeroDivisionError" in failure_of(node)
+
+
 def test_a_class_with_its_own_snapshot_has_only_its_own_digest() -> None:
     def digest(**methods: object) -> int | None:
         return Driver(type("Own", (Counter,), {"snapshot": lambda self: b"", **methods})).digest()
@@ -251,3 +269,128 @@ def test_the_release_and_this_version_read_the_snapshots_of_each_other() -> None
     state = json.loads(driver.snapshot())
     deleted = state.pop("(deleted)")
     assert state == {"newest": "a"} and "orders" in deleted and "newest" not in deleted
+
+
+def test_the_initial_state_reaches_an_added_node(tmp_path: Path) -> None:
+    class Users(Replicated):
+        def __init__(self, count: int = 0) -> None:
+            self.users = [f"user{number}" for number in range(count)]
+
+        @command
+        def add(self, name: str) -> None:
+            self.users.append(name)
+
+        @query
+        def count(self) -> int:
+            return len(self.users)
+
+    a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
+    config = Config({"nodes": {"a": a}}).replace(data_dir=tmp_path)
+    with RaftNode(config, "a", lambda: Users(1000)) as first:
+        Client(first, Users).add("ann").wait()
+        with RaftNode(config.replace(nodes={"a": a, "b": b}), "b", Users) as added:
+            first.client_request(Request.add_member("b", b)).wait()
+            assert Client(added).count().wait() == 1001
+
+
+class Ledger(Replicated):
+    """Keeps its data in SQLite."""
+
+    def __init__(self, path: Path | str) -> None:
+        self.database = sqlite3.connect(path, check_same_thread=False)
+        self.database.execute("CREATE TABLE IF NOT EXISTS payments (amount)")
+
+    @command
+    def pay(self, amount: int) -> None:
+        with self.database:
+            self.database.execute("INSERT INTO payments VALUES (?)", [amount])
+
+    @query
+    def total(self) -> int:
+        return sum(amount for [amount] in json.loads(self.snapshot()))
+
+    def snapshot(self) -> bytes:
+        rows = self.database.execute("SELECT amount FROM payments ORDER BY rowid")
+        return json.dumps(rows.fetchall()).encode()
+
+    def restore(self, snapshot: bytes) -> None:
+        with self.database:
+            self.database.execute("DELETE FROM payments")
+            self.database.executemany("INSERT INTO payments VALUES (?)", json.loads(snapshot))
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_restart_applies_no_command_twice_to_a_database(
+    tmp_path: Path, spawn: Callable[..., Any], is_killed: bool
+) -> None:
+    program = """
+        import sys
+        from kontiki_raft import Client, RaftNode
+        from test_state import Ledger
+        with RaftNode(sys.argv[1], sys.argv[2], lambda: Ledger(sys.argv[3])) as node:
+            for _ in sys.stdin:
+                print(Client(node, Ledger).total().wait())
+    """
+    config = tmp_path / "cluster.json"
+    nodes = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES, free_ports(3), strict=True)}
+    keys = {"nodes": nodes, "data_dir": str(tmp_path / "logs"), "request_timeout_ms": 40_000}
+    config.write_text(json.dumps(keys))
+
+    def run(name: str) -> Any:
+        return spawn(program, config, name, tmp_path / f"{name}.db")
+
+    def total_of(child: Any) -> int:
+        print(file=child.stdin, flush=True)
+        return int(child.stdout.readline() or pytest.fail(child.stderr.read()))
+
+    children = {name: run(name) for name in NAMES}
+    with Remote(config) as remote:
+        for _ in range(10):
+            Client(remote, Ledger).pay(10).wait()
+    for name in NAMES:
+        assert total_of(children[name]) == 100
+        if is_killed:
+            children[name].kill()
+        children[name].communicate(timeout=40)
+        children[name] = run(name)
+        assert total_of(children[name]) == 100
+
+
+def test_a_raised_limit_does_not_change_an_earlier_refusal(tmp_path: Path) -> None:
+    class Account(Counter):
+        limit = 100
+
+        @command
+        def withdraw(self, amount: int) -> None:
+            if amount > self.limit:
+                raise ValueError("above the limit")
+            self.count -= amount
+
+    class Generous(Account):
+        limit = 1000
+
+    config = Config.local(["a"]).replace(data_dir=tmp_path)
+    with RaftNode(config, "a", Account) as node:
+        Client(node).add(1000).wait()
+        Client(node).withdraw(50).wait()
+        with pytest.raises(ValueError, match="above the limit"):
+            Client(node).withdraw(500).wait()
+    with RaftNode(config, "a", Generous) as node:
+        assert Client(node).read().wait() == 950
+
+
+def test_a_node_that_differs_refuses_requests() -> None:
+    class Wrong(Counter):
+        def write(self) -> None:
+            self.count += os.getpid()
+
+    config = Config.local(NAMES).replace(compare_every_ms=100)
+    with contextlib.ExitStack() as stack:
+        versions = zip(NAMES, [Counter, Counter, Wrong], strict=True)
+        first, _, wrong = (stack.enter_context(RaftNode(config, *it)) for it in versions)
+        Client(first).add(1).wait()
+        eventually(lambda: wrong.check_committed_entry().health == "diverged")
+        for call in [Client(wrong).read, lambda: Client(wrong).add(1)]:
+            with pytest.raises(RequestError, match="differs"):
+                call().wait()
+        assert Client(first).read().wait() == 1

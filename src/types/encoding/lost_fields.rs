@@ -24,7 +24,7 @@ const MAX_PLACES: usize = 8;
 /// With the feature `arbitrary_precision`, `serde_json` presents a float as a map with this key.
 const NUMBER_KEY: &str = "$serde_json::private::Number";
 
-/// A snapshot, and what its type has made of it.
+/// A snapshot, and the results of decoding it.
 pub(super) struct Restored<'a> {
     pub(super) snapshot: &'a [u8],
     /// The restored state, serialized again.

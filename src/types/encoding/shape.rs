@@ -170,7 +170,7 @@ impl Inspector {
     }
 }
 
-/// What an empty element means for its collection.
+/// The effect of an empty element on its collection.
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     /// It counts like any other element, as in a list or a map.
