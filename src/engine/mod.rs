@@ -638,8 +638,7 @@ impl<T> Engine<T> {
         self.stops_at.is_some_and(|at| is_ready || now >= at)
     }
 
-    /// Ends all requests. Those that may have taken effect end with `Unknown`, and all others with
-    /// `error`.
+    /// Ends all requests: with `Unknown` if they may have taken effect, and otherwise with `error`.
     pub(crate) fn stop(&mut self, error: &RequestError, output: &mut EngineOutput<T>) {
         self.requests.end_all(error);
         self.requests.take_results(&mut output.results);

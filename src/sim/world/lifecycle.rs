@@ -17,7 +17,7 @@ use super::super::clock::Clock;
 use super::super::disk::SimDisk;
 use super::super::node::{RunningNode, SimApplyThread};
 use super::super::report::Violation;
-use super::super::scenario::SimMachineFactory;
+use super::super::scenario::{Load, SimMachineFactory};
 use super::{SimWorld, StepResult, members, versions};
 
 impl SimWorld {
@@ -50,7 +50,9 @@ impl SimWorld {
             .map(|make| self.recording_state_machine(node_index, make, errors.clone()));
         let limits = self.scenario.reply_limits();
         let name = &self.nodes[node_index].name;
-        let initial_state = machine.as_deref().filter(|_| last.0 == 0).and_then(initial_digest);
+        // The snapshots of the caller's state machine may differ between equal states.
+        let is_compared = last.0 == 0 && matches!(self.scenario.load, Load::Cells);
+        let initial_state = machine.as_deref().filter(|_| is_compared).and_then(initial_digest);
         let mut rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
         match self.disks[&node_id].is_foreign_state(&saved, rsm.machine.contains()) {
             Ok(true) => rsm.machine.mark_foreign(),
