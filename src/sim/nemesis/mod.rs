@@ -233,15 +233,12 @@ impl Nemesis {
         world.crash(node_index);
         world.lose_log(node_index);
         // The storage of the state machine may survive, unless the node may have to bootstrap again.
-        match self.extra_losses == 0
-            && !world.history.committed_entries().is_empty()
-            && world.now % 3 > 0
-        {
-            true if world.now % 3 == 1 => {
-                world.nodes[node_index].machine_storage.lock().make_foreign()
-            }
-            true => {}
-            false => world.nodes[node_index].machine_storage = Arc::default(),
+        let may_survive = self.extra_losses == 0 && !world.history.committed_entries().is_empty();
+        let storage = &mut world.nodes[node_index].machine_storage;
+        match world.now % 3 {
+            1 if may_survive => storage.lock().make_foreign(),
+            2 if may_survive => {}
+            _ => *storage = Arc::default(),
         }
         self.start_at[node_index] = world.now + world.rng.between(0, 1_500 * MS);
     }
