@@ -2,7 +2,7 @@
 //!
 //! The reports are log entries, so all nodes reach the same verdicts. The digest of a majority of
 //! the voters counts, because the leader may be wrong, too. Only nodes with the same program version
-//! are compared.
+//! and the same kind of digest are compared.
 //!
 //! A node has *diverged* if its digest proves that its state cannot be trusted:
 //!
@@ -27,8 +27,22 @@ pub(crate) struct Comparison {
     /// Whether a client or the config has requested it.
     is_requested: bool,
     reports: BTreeMap<NodeId, DigestReport>,
-    /// The program version and the digest of a majority of the voters.
-    majority: Option<(u32, u64)>,
+    /// The state of a majority of the voters.
+    majority: Option<State>,
+}
+
+/// The part of a report that describes the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct State {
+    program_version: u32,
+    is_exact: bool,
+    digest: u64,
+}
+
+impl State {
+    fn contradicts(self, other: State) -> bool {
+        self.digest != other.digest && State { digest: other.digest, ..self } == other
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,22 +95,19 @@ impl Comparison {
 
     /// Returns whether a node with the verdict `Different` has diverged.
     pub(super) fn proves_divergence(&self, node_id: NodeId) -> bool {
-        let own = &self.reports[&node_id];
+        let Some(own) = self.reports.get(&node_id).and_then(state_of) else { return false };
         if self.has_majority() {
             return own.is_exact || self.is_requested;
         }
-        let voters = self.reports.values().filter(|it| it.is_voter);
-        own.is_exact
-            && voters
-                .filter_map(state_of)
-                .any(|it| Some(it) != state_of(own) && it.0 == own.program_version)
+        let mut voters = self.reports.values().filter(|it| it.is_voter).filter_map(state_of);
+        own.is_exact && voters.any(|voter| own.contradicts(voter))
     }
 
     pub(crate) fn verdict(&self, node_id: NodeId) -> Verdict {
         let Some(own) = self.reports.get(&node_id).and_then(state_of) else {
             return Verdict::Unchecked;
         };
-        let differs = |other: (u32, u64)| other.0 == own.0 && other.1 != own.1;
+        let differs = |other| own.contradicts(other);
         match self.majority {
             Some(majority) if majority == own => Verdict::Equal,
             Some(majority) if differs(majority) => Verdict::Different,
@@ -106,8 +117,9 @@ impl Comparison {
     }
 }
 
-fn state_of(report: &DigestReport) -> Option<(u32, u64)> {
-    Some((report.program_version, report.digest?))
+fn state_of(report: &DigestReport) -> Option<State> {
+    let DigestReport { program_version, is_exact, digest, .. } = *report;
+    Some(State { program_version, is_exact, digest: digest? })
 }
 
 #[cfg(test)]
@@ -181,6 +193,14 @@ mod tests {
         assert_eq!(diverged(ROUTINE_NUMBER, false, [1, 2, 2, 2]), [0; 0]);
         assert_eq!(diverged(1, false, [1, 2, 2, 2]), [1]);
         assert_eq!(diverged(1, false, [1, 2, 3, 4]), [0; 0]);
+    }
+
+    /// A rolling upgrade gives a state machine its `digest`.
+    #[test]
+    fn an_exact_digest_is_not_compared_with_a_hash_of_bytes() {
+        let of_bytes = State { program_version: 0, is_exact: false, digest: 1 };
+        assert!(!of_bytes.contradicts(State { is_exact: true, digest: 2, ..of_bytes }));
+        assert!(of_bytes.contradicts(State { digest: 2, ..of_bytes }));
     }
 
     #[test]
