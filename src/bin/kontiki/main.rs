@@ -7,7 +7,6 @@ mod http;
 mod import;
 mod input;
 mod json_text;
-mod legacy;
 mod lock;
 mod maps;
 mod members;

@@ -12,7 +12,6 @@ use serde_json::value::RawValue;
 
 use crate::input::confirm;
 use crate::json_text::{compact, one_line};
-use crate::legacy::reports_times;
 use crate::output::{self, Failure, Outcome, print};
 use crate::requests::Session;
 use crate::structures::{check_state_machine, open};
@@ -77,7 +76,7 @@ fn missing(key: &str) -> Failure {
 pub fn get(session: &Session, keys: &Keys, is_raw: bool) -> Outcome {
     let shared = open(session)?;
     let map = shared.map::<Box<RawValue>>(&keys.map);
-    let has_times = !is_raw && reports_times(&session.remote);
+    let has_times = !is_raw;
     let Some(key) = &keys.key else {
         // In the other order, a key that expires in between would seem to have no end.
         let times =
