@@ -411,8 +411,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// Called instead of `snapshot`, and as often as for a small state. The
     /// node saves the request ids and their replies each time, so the calls are less frequent if
-    /// these are large. The size of the state has no influence. Also called after a snapshot was
-    /// restored, and once after a start if the state machine was ahead of the last snapshot.
+    /// these are large. The size of the state has no influence. Also called with 0 before a snapshot
+    /// replaces a state from another log, after a snapshot was restored, and once after a start if the state machine was ahead of the last snapshot.
     ///
     /// The clients of this node wait in the meantime. The node still calls
     /// [`state_view`](StateMachine::state_view) or [`snapshot`](StateMachine::snapshot) if another
@@ -460,7 +460,7 @@ pub trait StateMachine: Any + Send {
     /// log, it receives no queries until the log has caught up.
     ///
     /// A node that starts without a log ignores this index, and receives a snapshot. If `restore`
-    /// changes the index, the node skips the entries up to the new one. A node that would create a
+    /// sets a later index, the node skips the entries up to it. A node that would create a
     /// cluster with an index above 0 stops. So does [`start`](crate::RaftNode::start) after the restore
     /// of a backup that is older than the state.
     ///

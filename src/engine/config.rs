@@ -11,7 +11,7 @@ use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::SupportedVersions;
 
-use super::requests::ComparisonSettings;
+use super::requests::COMPARISON_DELAY_US;
 
 /// Size of the parts in which a received snapshot is stored, in bytes.
 pub(super) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
@@ -28,8 +28,8 @@ pub(crate) struct EngineConfig {
     pub(crate) snapshot_every_bytes: Option<u64>,
     /// Time between two ticks, in microseconds. `None` if there are none.
     pub(crate) tick_us: Option<u64>,
-    /// When the states are compared. `None`: only on request.
-    pub(crate) comparisons: Option<ComparisonSettings>,
+    /// Time from a change of the state to its comparison, in microseconds. `None`: only on request.
+    pub(crate) comparison_delay_us: Option<u64>,
     /// Skipped commands up to this number do not keep the node from leading.
     pub(crate) accept_skipped_until: u64,
     /// Size of the parts in which a received snapshot is stored, in bytes. Only nodes with a disk
@@ -105,9 +105,9 @@ impl EngineConfig {
             snapshot_every_bytes: settings.snapshot_every_bytes,
             tick_us: settings.tick_us,
             accept_skipped_until: settings.accept_skipped_until,
-            comparisons: config
+            comparison_delay_us: config
                 .has_state_machine()
-                .then(|| ComparisonSettings::new(settings.compare_every_us)),
+                .then(|| settings.compare_every_us.unwrap_or(COMPARISON_DELAY_US)),
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: match settings.data_dir {
                 Some(_) => Persistence::Disk,

@@ -236,7 +236,7 @@ impl<T> Engine<T> {
         }
         let mut requests =
             PendingRequests::new(cluster.raft().me(), config.request_timeout_us, retry_interval_us);
-        requests.comparisons.set_settings(config.comparisons);
+        requests.comparisons.set_delay(config.comparison_delay_us);
         Engine {
             requests,
             snapshotter: Snapshotter::new(

@@ -32,7 +32,7 @@ impl EngineConfig {
             snapshot_pause_us: 0,
             snapshot_every_bytes: None,
             tick_us: None,
-            comparisons: None,
+            comparison_delay_us: None,
             accept_skipped_until: 0,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,
@@ -74,6 +74,10 @@ impl<T> Engine<T> {
 
     pub(crate) fn requests_mut(&mut self) -> &mut PendingRequests<T> {
         &mut self.requests
+    }
+
+    pub(crate) fn set_comparison_delay(&mut self, delay_us: Option<u64>) {
+        self.requests.comparisons.set_delay(delay_us);
     }
 
     pub(crate) fn applier_mut(&mut self) -> &mut Applier {

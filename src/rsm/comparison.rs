@@ -4,18 +4,15 @@
 //! the voters counts, because the leader may be wrong, too. Only nodes with the same program version
 //! and the same kind of digest are compared.
 //!
-//! A node has *diverged* if its digest proves that its state cannot be trusted:
-//!
-//! | digest | the node has diverged if it differs from |
-//! |---|---|
-//! | exact: a hash of the values | the majority. Without a majority, from any voter |
-//! | a hash of bytes, which may list a hash table | the majority, in a comparison that a client or the config has requested |
+//! A node has *diverged* if its digest is exact, and differs from that of the majority. Without a
+//! majority, a difference from any voter is enough. A hash of bytes proves nothing, because a
+//! snapshot may list a hash table.
 
 use std::collections::BTreeMap;
 
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::membership::MAX_MEMBERS;
-use crate::types::operation::{self, DigestReport, ROUTINE_NUMBER};
+use crate::types::operation::DigestReport;
 
 /// The reports about the states after one log entry.
 #[derive(Clone, Debug)]
@@ -24,8 +21,6 @@ pub(crate) struct Comparison {
     pub(crate) term: Term,
     /// The longest time that a node has needed for its digest, in microseconds.
     pub(crate) cost_us: u64,
-    /// Whether a client or the config has requested it.
-    is_requested: bool,
     reports: BTreeMap<NodeId, DigestReport>,
     /// The state of a majority of the voters.
     majority: Option<State>,
@@ -57,17 +52,8 @@ pub(crate) enum Verdict {
 
 impl Comparison {
     /// Starts the comparison of a `Compare` entry.
-    pub(super) fn new(index: Index, term: Term, entry: &[u8]) -> Comparison {
-        let is_requested =
-            operation::decode_compare(entry).is_some_and(|(_, it)| it != ROUTINE_NUMBER);
-        Comparison {
-            index,
-            term,
-            cost_us: 0,
-            is_requested,
-            reports: BTreeMap::new(),
-            majority: None,
-        }
+    pub(super) fn new(index: Index, term: Term) -> Comparison {
+        Comparison { index, term, cost_us: 0, reports: BTreeMap::new(), majority: None }
     }
 
     /// Adds the first report of a node.
@@ -93,14 +79,17 @@ impl Comparison {
         self.majority.is_some()
     }
 
-    /// Returns whether a node with the verdict `Different` has diverged.
-    pub(super) fn proves_divergence(&self, node_id: NodeId) -> bool {
-        let Some(own) = self.reports.get(&node_id).and_then(state_of) else { return false };
-        if self.has_majority() {
-            return own.is_exact || self.is_requested;
-        }
+    pub(super) fn has_diverged(&self, node_id: NodeId) -> bool {
+        let own = self.reports.get(&node_id).and_then(state_of).filter(|own| own.is_exact);
         let mut voters = self.reports.values().filter(|it| it.is_voter).filter_map(state_of);
-        own.is_exact && voters.any(|voter| own.contradicts(voter))
+        own.is_some_and(|own| match self.majority {
+            Some(majority) => own.contradicts(majority),
+            None => voters.any(|voter| own.contradicts(voter)),
+        })
+    }
+
+    pub(crate) fn has_any_diverged(&self) -> bool {
+        self.reports.keys().any(|node_id| self.has_diverged(*node_id))
     }
 
     pub(crate) fn verdict(&self, node_id: NodeId) -> Verdict {
@@ -126,11 +115,10 @@ fn state_of(report: &DigestReport) -> Option<State> {
 mod tests {
     use super::Verdict::{Different, Equal, Unchecked};
     use super::*;
-    use crate::types::ids::BootId;
 
     /// Returns the verdicts for three voters and two learners with these versions and digests.
     fn verdicts(states: [(u32, Option<u64>); 5]) -> [Verdict; 5] {
-        let mut comparison = Comparison::new(Index(7), Term(1), &[]);
+        let mut comparison = Comparison::new(Index(7), Term(1));
         for (id, (program_version, digest)) in (1..).zip(states) {
             let (node_id, is_voter) = (NodeId(id), id <= 3);
             let index = Index(7);
@@ -162,9 +150,9 @@ mod tests {
     }
 
     /// Returns which of three voters and a learner have diverged. A digest of 0 is missing.
-    fn diverged(number: u64, is_exact: bool, digests: [u64; 4]) -> Vec<u64> {
-        let (index, entry) = (Index(7), operation::compare(BootId(1), number));
-        let mut comparison = Comparison::new(index, Term(1), &entry);
+    fn diverged(is_exact: bool, digests: [u64; 4]) -> Vec<u64> {
+        let index = Index(7);
+        let mut comparison = Comparison::new(index, Term(1));
         for (id, digest) in (1..).zip(digests) {
             comparison.add(DigestReport {
                 index,
@@ -177,22 +165,20 @@ mod tests {
                 cost_us: None,
             });
         }
-        let differs = |id: &u64| comparison.verdict(NodeId(*id)) == Different;
-        (1..=4).filter(differs).filter(|id| comparison.proves_divergence(NodeId(*id))).collect()
+        (1..=4).filter(|id| comparison.has_diverged(NodeId(*id))).collect()
     }
 
     #[test]
     fn exact_digests_are_binding_even_without_a_majority() {
-        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 2, 2, 2]), [1]);
-        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 2, 3, 3]), [1, 2, 3, 4]);
-        assert_eq!(diverged(ROUTINE_NUMBER, true, [1, 0, 0, 2]), [4], "a learner stops no voter");
+        assert_eq!(diverged(true, [1, 2, 2, 2]), [1]);
+        assert_eq!(diverged(true, [1, 2, 3, 3]), [1, 2, 3, 4]);
+        assert_eq!(diverged(true, [1, 0, 0, 2]), [4], "a learner stops no voter");
     }
 
     #[test]
-    fn hashes_of_bytes_are_binding_only_on_request_and_with_a_majority() {
-        assert_eq!(diverged(ROUTINE_NUMBER, false, [1, 2, 2, 2]), [0; 0]);
-        assert_eq!(diverged(1, false, [1, 2, 2, 2]), [1]);
-        assert_eq!(diverged(1, false, [1, 2, 3, 4]), [0; 0]);
+    fn hashes_of_bytes_are_not_binding() {
+        assert_eq!(diverged(false, [1, 2, 2, 2]), [0; 0]);
+        assert_eq!(diverged(false, [1, 2, 3, 4]), [0; 0]);
     }
 
     /// A rolling upgrade gives a state machine its `digest`.

@@ -48,7 +48,9 @@ pub(crate) struct MachineHost {
     machine: Option<Box<dyn StateMachine>>,
     /// The last entry that the state machine contained when it was created or restored.
     contains: Index,
-    /// Whether this index may belong to another log.
+    /// The last entry that the state machine had after the last restore.
+    snapshot_contains: Index,
+    /// Whether `contains` may belong to another log.
     is_foreign: bool,
     /// Why the state machine cannot apply further entries.
     failure: Option<String>,
@@ -75,6 +77,7 @@ impl MachineHost {
         MachineHost {
             node_name: node_name.to_string(),
             contains: Index(machine.as_ref().map_or(0, |machine| machine.applied())),
+            snapshot_contains: Index(0),
             is_foreign: false,
             machine,
             failure: None,
@@ -237,6 +240,15 @@ impl MachineHost {
     }
 
     pub(super) fn on_cluster_restore(&mut self, unix_time_us: u64, index: Index) {
+        // The state machine would skip the first commands of the new cluster.
+        if self.snapshot_contains >= index {
+            self.failure = Some(format!(
+                "the snapshot in this backup contains entry {}, which is after the end of the \
+                 backup. Its data is now in the storage of the state machine. Let `applied` return \
+                 0, and start a new cluster with this state and an empty directory",
+                self.snapshot_contains
+            ));
+        }
         let unix_time = Duration::from_micros(unix_time_us);
         self.notify(Callback::ClusterRestore, index, |it| it.on_cluster_restore(unix_time));
     }
@@ -420,13 +432,8 @@ impl MachineHost {
             (None, true, _) => return Err(NODE_WITHOUT_MACHINE.into()),
             (Some(machine), true, Some(snapshot)) if self.is_foreign || self.contains < index => {
                 let _call = self.monitor.enter(Callback::Restore, index.0);
-                let before = machine.applied();
-                let result = machine.restore_from(snapshot);
-                result.map_err(|error| explain_restore_error(&**machine, error))?;
-                // A copy of a database can contain later entries, and then brings its own index.
-                // An index that the restore has not changed describes the replaced state.
-                self.contains =
-                    Index(Some(machine.applied()).filter(|it| *it != before).unwrap_or(0));
+                self.contains = restore_machine(&mut **machine, index, snapshot)?;
+                self.snapshot_contains = self.contains;
             }
             _ if self.contains < index => return Err(lost_machine_state(self.contains).into()),
             _ => {}
@@ -450,6 +457,30 @@ fn parse_query(json: &[u8]) -> Result<Value, BoxError> {
 
 fn invalid(error: BoxError) -> RequestError {
     RequestError::Invalid { reason: error.to_string() }
+}
+
+/// Restores the snapshot at `index`. Returns the last entry that the state machine reports afterwards.
+/// It can be a later one, because a copy of a database may contain later commands, and its own index.
+fn restore_machine(
+    machine: &mut dyn StateMachine,
+    index: Index,
+    snapshot: &mut dyn io::Read,
+) -> Result<Index, BoxError> {
+    // The index of the replaced state must not be mistaken for that of such a copy.
+    if machine.applied() > index.0 {
+        machine.persist(0)?;
+    }
+    let before = machine.applied();
+    machine.restore_from(snapshot).map_err(|error| explain_restore_error(machine, error))?;
+    match machine.applied() {
+        after if after == before && after > index.0 => Err(format!(
+            "the state machine reports entry {after} before and after the restore, so this index \
+             may belong to the replaced state. Delete the storage of the state machine, and start \
+             the node again. With `persist`, the node resets the index itself"
+        )
+        .into()),
+        after => Ok(Index(after)),
+    }
 }
 
 /// Adds the likely cause to the error of a state machine, unless it is an error of the disk.

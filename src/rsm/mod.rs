@@ -236,7 +236,7 @@ impl ReplicatedState {
                 self.state.renew(session, floor, &self.own, outcomes);
             }
             Some(Operation::Compare) => {
-                self.comparison = Some(Arc::new(Comparison::new(index, term, payload)));
+                self.comparison = Some(Arc::new(Comparison::new(index, term)));
             }
             Some(Operation::Digest(report)) => self.add_digest(report),
             // No node writes such an entry, and all nodes ignore it.
@@ -282,12 +282,12 @@ impl ReplicatedState {
         };
         Arc::make_mut(comparison).add(report);
         let node_id = self.own.instance().node_id;
-        match comparison.verdict(node_id) {
-            Verdict::Equal => self.state.faults.diverged_at = None,
-            Verdict::Different if comparison.proves_divergence(node_id) => {
-                self.state.faults.diverged_at.get_or_insert(comparison.index);
-            }
-            Verdict::Different | Verdict::Unchecked => {}
+        // Earlier releases have also taken a hash of bytes as binding.
+        let has_bytes = report.node_id == node_id && report.digest.is_some() && !report.is_exact;
+        if comparison.has_diverged(node_id) {
+            self.state.faults.diverged_at.get_or_insert(comparison.index);
+        } else if comparison.verdict(node_id) == Verdict::Equal || has_bytes {
+            self.state.faults.diverged_at = None;
         }
     }
 
@@ -371,6 +371,7 @@ impl ReplicatedState {
     ///
     /// - The state machine has stored an index after a skipped command.
     /// - The last snapshot covers the start of a comparison, but not its verdict.
+    /// - The last snapshot marks this state as diverged, and would pass this on to a new member.
     ///
     /// A snapshot also follows a command that an operator skips, because a new member would apply it.
     fn needs_snapshot(&self) -> bool {
@@ -379,6 +380,7 @@ impl ReplicatedState {
             self.state.faults.diverged_at.filter(|index| Some(*index) != saved.diverged_at);
         self.unsaved_skip.is_some_and(|index| self.machine.stored() >= index)
             || verdict.is_some_and(|index| index <= saved_at)
+            || saved.diverged_at.is_some() && self.state.faults.diverged_at.is_none()
             || self.operator_skips.iter().any(|(it, _)| saved_at < *it && *it <= self.state.applied)
     }
 

@@ -138,8 +138,7 @@ impl<'a> EventLoop<'a> {
         let mut rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
         let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
-        // A log in memory cannot remember whether the state belongs to it.
-        let mut is_foreign = true;
+        let mut is_foreign = saved.as_ref().is_none_or(foreign_state::is_foreign_in_memory);
         if let Some((saved, writer)) = saved.as_ref().zip(snapshot_writer.as_ref()) {
             check_machine_index(rsm.machine.contains(), saved)?;
             rsm.operator_skips = failed_commands::prepare_start(writer.files(), saved)?;

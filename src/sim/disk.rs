@@ -154,8 +154,7 @@ impl SimDisk {
         self.open.is_some()
     }
 
-    /// Returns whether the stored state of a state machine may belong to another log. This always holds
-    /// for a log in memory.
+    /// Returns whether the stored state of a state machine may belong to another log.
     pub(super) fn is_foreign_state(
         &self,
         saved: &PersistedState,
@@ -164,7 +163,7 @@ impl SimDisk {
         if self.is_open() {
             foreign_state::is_foreign(&self.files, saved, applied)
         } else {
-            Ok(true)
+            Ok(foreign_state::is_foreign_in_memory(saved))
         }
     }
 

@@ -10,7 +10,7 @@ use crate::api::client::Request;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
-use crate::engine::requests::ComparisonSettings;
+use crate::engine::requests::COMPARISON_DELAY_US;
 use crate::rsm::ReplyLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::MIN_FEATURE_LEVEL;
@@ -113,12 +113,10 @@ pub(crate) struct Scenario {
 impl Scenario {
     /// Returns the default comparisons of the states, or frequent ones for some seeds. They are
     /// never binding for a user's state machine, because equal states may have different snapshots.
-    pub(super) fn comparisons(&self) -> ComparisonSettings {
-        let default = ComparisonSettings::new(None);
-        match (&self.load, self.seed % 10) {
-            (Load::Cells, 8) => ComparisonSettings::new(Some(300_000)),
-            (Load::Cells, 3) => ComparisonSettings { delay_us: 300_000, ..default },
-            _ => default,
+    pub(super) fn comparison_delay_us(&self) -> u64 {
+        match (&self.load, self.seed % 5) {
+            (Load::Cells, 3) => 300_000,
+            _ => COMPARISON_DELAY_US,
         }
     }
 

@@ -12,6 +12,13 @@ use super::fs::{FileSystem, write_new};
 
 const PREFIX: &str = "foreign-state-";
 
+/// Returns whether a state machine may be older than a log in memory: the log is empty, or a snapshot
+/// of the leader has replaced it.
+pub(crate) fn is_foreign_in_memory(saved: &PersistedState) -> bool {
+    let snapshot = saved.snapshot.as_ref();
+    saved.log.is_empty() || snapshot.is_some_and(|it| saved.log.entry(it.id.index).is_none())
+}
+
 /// Returns whether a state machine that has applied this entry is older than the log. The answer is
 /// durable.
 pub(crate) fn is_foreign<F: FileSystem>(

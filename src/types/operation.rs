@@ -184,7 +184,7 @@ pub(crate) fn decode_refusal(bytes: &[u8]) -> Option<(Index, u64)> {
     Some((session, floor.checked_sub(1)?))
 }
 
-/// The number of a comparison that neither a client nor the config has requested.
+/// The number of a comparison that no client has requested.
 pub(crate) const ROUTINE_NUMBER: u64 = 0;
 
 /// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.

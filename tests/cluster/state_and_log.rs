@@ -5,14 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kontiki::{
-    BoxError, Client, Entry, Fatal, Replicated, Request, Restorable, Role, StateView, export,
+    BoxError, Client, Entry, Fatal, Health, Remote, Replicated, Request, Restorable, Role,
+    StateView, export,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::common::captured_log::captured_log;
-use crate::common::{Cluster, ClusterBuilder, ask, state, until};
+use crate::common::{Cluster, ClusterBuilder, ask, ms, request_error, state, until, until_some};
 
 /// The content of a database, which outlives its node.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -40,6 +41,7 @@ struct Host {
     databases: Mutex<BTreeMap<String, Rows>>,
     /// While it is locked, no view reads its database.
     views: Mutex<()>,
+    view_count: AtomicU64,
     fails_to_restore: AtomicBool,
 }
 
@@ -99,6 +101,7 @@ impl Restorable for Database {
     fn state_view(&self) -> Result<StateView, BoxError> {
         let (host, node, index) = (self.host.clone(), self.node.clone(), self.index);
         let now = self.save_snapshot()?;
+        host.view_count.fetch_add(1, Ordering::Relaxed);
         Ok(Box::new(move |out| {
             if index != Index::Copied {
                 return Ok(out.write_all(&now)?);
@@ -130,6 +133,13 @@ fn pay(cluster: &Cluster, count: usize) {
 fn restart(cluster: &mut Cluster, node: usize) {
     cluster.drop_node(node);
     cluster.restart(node);
+}
+
+fn failure_of(cluster: &Cluster, node: usize) -> String {
+    until_some("the node to fail", || match cluster.status_of(node).health() {
+        Health::Failed { reason, .. } => Some(reason),
+        _ => None,
+    })
 }
 
 fn newest_snapshot(cluster: &Cluster, node: usize) -> u64 {
@@ -210,8 +220,13 @@ fn a_snapshot_replaces_the_old_database_of_a_new_member() {
         let added = cluster.new_member();
         let _adding = cluster.node(0).client_request(cluster.add_request(added)).expect("running");
         if is_interrupted {
-            until("the failure", || !cluster.status_of(added).health().is_alive());
+            assert!(failure_of(&cluster, added).contains("interrupted"));
             host.fails_to_restore.store(false, Ordering::Relaxed);
+            restart(&mut cluster, added);
+        }
+        if index == Index::Kept {
+            assert!(failure_of(&cluster, added).contains("Delete the storage"));
+            host.with("node1", |rows| *rows = Rows::default());
             restart(&mut cluster, added);
         }
         until("the new member", || cluster.status_of(added).health().is_ready());
@@ -222,19 +237,71 @@ fn a_snapshot_replaces_the_old_database_of_a_new_member() {
 }
 
 #[test]
-fn a_new_member_skips_the_later_commands_that_its_snapshot_contains() {
+fn no_command_is_applied_before_the_initial_state_is_saved() {
     let host = Arc::<Host>::default();
-    let mut cluster = host.cluster(1, Index::Copied).keys(json!({"snapshot_every": 40})).start();
-    pay(&cluster, 1);
-    let (views, mut sum) = (host.views.lock(), 10);
-    while cluster.status_of(0).applied_index < 45 {
-        sum = ask(cluster.node(0), 10).value.as_u64().expect("a sum");
-    }
-    // No further snapshot becomes due before the member joins.
+    let views = host.views.lock();
+    let cluster = host.cluster(1, Index::Copied).start();
+    let pending = cluster.node(0).client_request(10).expect("running");
+    until("further entries", || cluster.status_of(0).commit_index > 1);
+    request_error(cluster.node(0), Request::query(&()).within(ms(300)));
+    assert_eq!(cluster.status_of(0).applied_index, 1);
     drop(views);
-    until("the snapshot", || newest_snapshot(&cluster, 0) > 1);
+    assert_eq!(pending.wait().expect("a reply").value, json!(10));
+}
+
+/// Returns a cluster whose newest snapshot is a backup. Its copy of the database also contains the 20
+/// later commands.
+fn with_late_copy(host: &Arc<Host>) -> Cluster {
+    // No comparison causes another snapshot.
+    let keys = json!({"compare_every_ms": 3_600_000});
+    let cluster = host.cluster(1, Index::Copied).keys(keys).start();
+    pay(&cluster, 1);
+    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
+    let backup = cluster.folder(0).with_file_name("backup");
+    std::thread::scope(|scope| {
+        let (_views, count) = (host.views.lock(), host.view_count.load(Ordering::Relaxed));
+        scope.spawn(|| remote.backup(&backup, |_, _| {}).expect("a backup"));
+        until("the view", || host.view_count.load(Ordering::Relaxed) > count);
+        pay(&cluster, 20);
+    });
+    cluster
+}
+
+#[test]
+fn a_new_member_skips_the_later_commands_that_its_snapshot_contains() {
+    let mut cluster = with_late_copy(&Arc::default());
     let added = cluster.add_voter(0);
-    assert_eq!(state(cluster.node(added)), json!(sum));
+    assert_eq!(state(cluster.node(added)), json!(210));
+}
+
+#[test]
+fn a_new_member_stops_if_its_old_database_has_the_index_of_the_copy() {
+    let host = Arc::<Host>::default();
+    let mut cluster = with_late_copy(&host);
+    let rows = host.with("node0", |rows| *rows);
+    host.with("node1", |own| *own = rows);
+    let added = cluster.new_member();
+    let _adding = cluster.node(0).client_request(cluster.add_request(added)).expect("running");
+    assert!(failure_of(&cluster, added).contains("Delete the storage"));
+}
+
+#[test]
+fn a_restored_backup_stops_instead_of_skipping_new_commands() {
+    let host = Arc::<Host>::default();
+    let mut cluster = with_late_copy(&host);
+    cluster.drop_node(0);
+    let folder = cluster.folder(0);
+    std::fs::remove_dir_all(&folder).expect("the directory exists");
+    std::fs::rename(folder.with_file_name("backup"), &folder).expect("the backup exists");
+    host.with("node0", |rows| *rows = Rows::default());
+    cluster.restart(0);
+    assert!(failure_of(&cluster, 0).contains("after the end of the backup"));
+
+    cluster.drop_node(0);
+    std::fs::remove_dir_all(&folder).expect("the directory exists");
+    host.with("node0", |rows| rows.applied = 0);
+    cluster.restart(0);
+    assert_eq!(ask(cluster.node(0), 1).value, json!(211));
 }
 
 #[test]

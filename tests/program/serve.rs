@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use kontiki::shared::{Shared, SharedClient};
-use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
+use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
 use pulldown_cmark::{Event, Parser, Tag, TagEnd};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -164,12 +164,11 @@ fn a_failed_node_exits_with_its_reason() {
     let program = RaftNode::new(site.config().state_machine(|_| Shared::with(Own)), "a").unwrap();
     program.start().expect("the node starts");
     let mut worker = site.serve(&format!("w --join {}", address()));
-    site.run("wait ready w", 0);
-    Client::<Own>::new(&program).command(7).wait().expect("a commit");
+    // It has only the shared structures, so it cannot restore the state of the program.
     assert_eq!(worker.close_and_wait(), Some(1));
     let last_line = worker.lines().pop().expect("a line");
     assert!(
-        last_line.starts_with("kontiki: w has failed") && last_line.contains("decode"),
+        last_line.starts_with("kontiki: w has failed") && last_line.contains("cannot restore"),
         "{last_line}"
     );
 }

@@ -419,8 +419,8 @@ impl Request {
     /// The `value` of the [`Reply`] lists the names of the members:
     ///
     /// - `equal`: The member has the same state as a majority of the voters.
-    /// - `different`: It has another state, and reports [`Health::Diverged`](crate::Health::Diverged).
-    ///   If no state has a majority, `equal` is empty.
+    /// - `different`: It has another state. If the hash proves this, it reports
+    ///   [`Health::Diverged`](crate::Health::Diverged). If no state has a majority, `equal` is empty.
     /// - `unchecked`: It is down or late, has no state machine, or has another
     ///   [program version](crate::Config::program_version).
     ///

@@ -6,25 +6,9 @@
 use crate::types::ids::Time;
 
 /// Default time between a change of the state and its comparison, in microseconds.
-const DEFAULT_DELAY_US: u64 = 30_000_000;
+pub(crate) const COMPARISON_DELAY_US: u64 = 30_000_000;
 /// The minimum time between two comparisons, as a multiple of the time for hashing.
 const PAUSE_FACTOR: u64 = 100;
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ComparisonSettings {
-    /// Time between a change of the state and its comparison, in microseconds.
-    pub(crate) delay_us: u64,
-    /// Whether each comparison counts as requested (`rsm::comparison`).
-    pub(crate) is_binding: bool,
-}
-
-impl ComparisonSettings {
-    /// `every_us` is the value of the key `compare_every_ms`, in microseconds.
-    pub(crate) fn new(every_us: Option<u64>) -> ComparisonSettings {
-        let delay_us = every_us.unwrap_or(DEFAULT_DELAY_US);
-        ComparisonSettings { delay_us, is_binding: every_us.is_some() }
-    }
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
@@ -62,10 +46,11 @@ impl Schedule {
         self.cost_us = self.cost_us.max(cost_us);
     }
 
-    /// Returns when to start the next comparison. `None` if the state has not changed.
-    pub(super) fn due_at(&self, settings: ComparisonSettings) -> Option<Time> {
+    /// Returns when to start the next comparison. `None` if the state has not changed. `delay_us` is the
+    /// time between a change and its comparison.
+    pub(super) fn due_at(&self, delay_us: u64) -> Option<Time> {
         let pause_us = self.cost_us.saturating_mul(PAUSE_FACTOR);
         let pause_end = Time(self.compared_at.0.saturating_add(pause_us));
-        Some(self.changed_at?.plus(settings.delay_us).max(pause_end))
+        Some(self.changed_at?.plus(delay_us).max(pause_end))
     }
 }

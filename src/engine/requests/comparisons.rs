@@ -10,7 +10,8 @@
 //! and a node that is behind hashes its state only for the newest one. Two nodes can still start one
 //! each at the same time. A node then hashes again, although the first digest is not ready.
 //!
-//! A node that has diverged repeats the comparison, because the other nodes may have been replaced.
+//! A node that has diverged repeats the comparison, because the other nodes may have been replaced. So
+//! does the leader, because that node may have missed its verdict during a restart.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ use crate::types::log_entry::Payload;
 use crate::types::membership::Member;
 use crate::types::operation::{self, DigestReport, ROUTINE_NUMBER};
 
-use super::comparison_schedule::{ComparisonSettings, Schedule};
+use super::comparison_schedule::Schedule;
 use super::{Deadline, Delivery, operation_deadline_error};
 
 /// The names of the members, by their verdicts in one comparison.
@@ -68,8 +69,8 @@ struct Waiter<T> {
 #[derive(Debug)]
 pub(in crate::engine) struct Comparisons<T> {
     boot_id: BootId,
-    /// `None` if this node compares only on request.
-    settings: Option<ComparisonSettings>,
+    /// See `EngineConfig::comparison_delay_us`.
+    delay_us: Option<u64>,
     schedule: Schedule,
     /// This node starts no scheduled comparison before this time, because it has just proposed one.
     proposed_until: Time,
@@ -104,7 +105,7 @@ impl<T> Comparisons<T> {
     pub(super) fn new(boot_id: BootId, timeout_us: u64, retry_interval_us: u64) -> Comparisons<T> {
         Comparisons {
             boot_id,
-            settings: None,
+            delay_us: None,
             schedule: Schedule::default(),
             proposed_until: Time(0),
             timeout_us,
@@ -127,8 +128,8 @@ impl<T> Comparisons<T> {
     }
 
     /// Lets this node start comparisons by itself while it leads.
-    pub(in crate::engine) fn set_settings(&mut self, settings: Option<ComparisonSettings>) {
-        self.settings = settings;
+    pub(in crate::engine) fn set_delay(&mut self, delay_us: Option<u64>) {
+        self.delay_us = delay_us;
     }
 
     pub(super) fn add(&mut self, ticket: T, deadline: Deadline) {
@@ -230,7 +231,7 @@ impl<T> Comparisons<T> {
         for waiter in &mut self.waiters {
             waiter.index.take_if(|own| *own <= applied && index < Some(*own));
         }
-        let is_new_change = !was_changed && self.schedule.is_changed() && self.settings.is_some();
+        let is_new_change = !was_changed && self.schedule.is_changed() && self.delay_us.is_some();
         let is_active = self.is_running || !self.waiters.is_empty() || self.diverged_at.is_some();
         if is_active || is_new_change {
             self.next_attempt_at = Some(Time(0));
@@ -265,6 +266,9 @@ impl<T> Comparisons<T> {
         });
         if self.is_running && (is_complete || self.ends_at().is_some_and(|at| at <= now)) {
             self.is_running = false;
+            if current.is_some_and(Comparison::has_any_diverged) {
+                self.schedule.repeat(now);
+            }
             self.last_result = current.map(|comparison| result(comparison, members));
         }
         let has_ended = |waiter: &mut Waiter<T>| {
@@ -301,10 +305,10 @@ impl<T> Comparisons<T> {
                 let entry = || operation::compare(self.boot_id, self.last_number);
                 wake_at(Some(propose(cluster, &mut self.start, entry, retry_interval_us, now)));
             }
-        } else if !self.is_running && self.diverged_at.is_some() {
-            self.schedule.repeat(now);
-            wake_at(self.start_scheduled(cluster, now));
-        } else if !self.is_running && cluster.raft().leads() {
+        } else if !self.is_running && (cluster.raft().leads() || self.diverged_at.is_some()) {
+            if self.diverged_at.is_some() {
+                self.schedule.repeat(now);
+            }
             wake_at(self.start_scheduled(cluster, now));
         }
         self.next_attempt_at = next_at;
@@ -312,20 +316,17 @@ impl<T> Comparisons<T> {
 
     /// Starts a comparison if the schedule requires one. Returns when to check this again.
     fn start_scheduled(&mut self, cluster: &mut Cluster, now: Time) -> Option<Time> {
-        let settings = self.settings?;
-        let due_at = self.schedule.due_at(settings)?.max(self.proposed_until);
+        let due_at = self.schedule.due_at(self.delay_us?)?.max(self.proposed_until);
         if now < due_at {
             return Some(due_at);
         }
         if !cluster.accepts_operations() {
             return None;
         }
-        let number = if settings.is_binding { self.last_number + 1 } else { ROUTINE_NUMBER };
-        let operations = vec![operation::compare(self.boot_id, number)];
+        let operations = vec![operation::compare(self.boot_id, ROUTINE_NUMBER)];
         if !cluster.propose_all(Propose { retry: false, operations }) {
             return Some(now.plus(self.retry_interval_us));
         }
-        self.last_number = self.last_number.max(number);
         self.proposed_until = now.plus(self.timeout_us);
         Some(self.proposed_until)
     }

@@ -42,7 +42,7 @@ use self::comparisons::Comparisons;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
-pub(crate) use self::comparison_schedule::ComparisonSettings;
+pub(crate) use self::comparison_schedule::COMPARISON_DELAY_US;
 pub(crate) use self::comparisons::{ComparisonResult, Hashed};
 pub(crate) use self::queries::JOB_QUERIES_US;
 

@@ -163,7 +163,7 @@ impl SimWorld {
             snapshot_every: self.scenario.snapshot_every,
             snapshot_pause_us: self.scenario.snapshot_pause_us,
             tick_us: self.scenario.tick_us,
-            comparisons: Some(self.scenario.comparisons()),
+            comparison_delay_us: Some(self.scenario.comparison_delay_us()),
             snapshot_part_bytes: 1_000,
             persistence: if self.scenario.disks { Persistence::Disk } else { Persistence::Memory },
             secrets: self.scenario.secrets(self.nodes[node_index].starts),

@@ -9,7 +9,6 @@ use crate::cluster::diagnostics::trace::{TraceEvent, TraceRecord};
 use crate::cluster::peers::PeerConfig;
 use crate::cluster::{Cluster, CommandDecoder};
 use crate::engine::EngineConfig;
-use crate::engine::requests::ComparisonSettings;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;
 use crate::sim::network::{Arrival, SimNetwork};
@@ -44,7 +43,7 @@ pub(super) struct FaultyNetwork {
     /// The highest feature level that these nodes support.
     pub(super) newest_feature_level: u32,
     /// The comparisons of nodes that are started from now on.
-    pub(super) comparisons: Option<ComparisonSettings>,
+    pub(super) comparison_delay_us: Option<u64>,
     /// The secrets of nodes that are started from now on.
     pub(super) secrets: Option<Keyring>,
     /// Maximum length of datagrams that arrive.
@@ -80,7 +79,7 @@ impl Network for FaultyNetwork {
         config.cluster.decoder = self.decoders.get(&config.cluster.own.name).cloned();
         config.cluster.max_feature_level = self.max_feature_level;
         config.cluster.versions.features.newest = self.newest_feature_level;
-        config.comparisons = self.comparisons;
+        config.comparison_delay_us = self.comparison_delay_us;
         config.secrets.clone_from(&self.secrets);
     }
 
@@ -118,7 +117,7 @@ impl FaultyNetwork {
             decoders: BTreeMap::new(),
             max_feature_level: None,
             newest_feature_level: FEATURE_LEVEL,
-            comparisons: None,
+            comparison_delay_us: None,
             secrets: None,
             max_delivered_bytes: usize::MAX,
             max_sent_bytes: usize::MAX,

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::cluster::{FaultyNetwork, TestCluster};
 use crate::engine::Applier;
-use crate::engine::requests::ComparisonSettings;
+use crate::engine::requests::COMPARISON_DELAY_US;
 use crate::rsm::ReplicatedState;
 use crate::sim::harness::SECOND;
 use crate::types::ids::{Index, NodeId};
@@ -28,7 +28,7 @@ impl Replicated for Sum {
 /// Starts a node with each of these states. Returns the leader, too.
 fn start(sums: [u64; 3], max_feature_level: Option<u32>) -> (TestCluster, usize) {
     let mut network = FaultyNetwork::new(3, false, 5);
-    network.comparisons = Some(ComparisonSettings::new(None));
+    network.comparison_delay_us = Some(COMPARISON_DELAY_US);
     network.max_feature_level = max_feature_level;
     let mut cluster = TestCluster::new(3, 5, network);
     for (node, sum) in sums.into_iter().enumerate() {
@@ -93,6 +93,19 @@ fn a_routine_comparison_of_exact_digests_marks_a_node_as_diverged() {
     let has_diverged = |node: usize| cluster.nodes[node].state_faults().diverged_at.is_some();
     assert_eq!([0, 1, 2].map(has_diverged), [true, false, false]);
     assert_ne!(cluster.wait_for_leader(None), 0);
+}
+
+#[test]
+fn an_idle_cluster_repeats_the_comparison_while_a_node_differs() {
+    let (mut cluster, _) = start([1, 0, 0], None);
+    seconds_until_comparison(&mut cluster);
+    cluster.run_for(10 * SECOND);
+    // This node cannot ask for the next comparison, as if it had missed its verdict.
+    cluster.nodes[0].set_comparison_delay(None);
+    for _ in 0..3 {
+        let before = last_comparison(&cluster);
+        cluster.run_until(31 * SECOND, |cluster| last_comparison(cluster) != before);
+    }
 }
 
 /// The previous release hashes values in another way.

@@ -238,10 +238,9 @@ fn a_state_machine_with_newer_state_is_not_restored() {
     for (applied_index, is_restored) in [(0, 1), (1, 1), (2, 0), (3, 0)] {
         let (mut rsm, restored) = with_persistent_machine(applied_index);
         assert_eq!(restore(&mut rsm, &bytes).len(), 2);
-        let contains = if is_restored == 1 { 0 } else { applied_index };
         assert_eq!(
             (rsm.machine.contains().0, restored.load(Ordering::Relaxed)),
-            (contains, is_restored)
+            (applied_index, is_restored)
         );
         let expected = if is_restored == 1 { total(&origin) } else { json!(5) };
         assert_eq!(total(&rsm), expected, "applied before: {applied_index}");

@@ -1,6 +1,6 @@
 //! Tests of the snapshot format, field by field, and of fields with impossible values.
 
-use crate::rsm::ReplyLimits;
+use crate::rsm::{ReplicatedState, ReplyLimits};
 use crate::types::encoding::reader::put_varint;
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::internal_entry::InternalEntry;
@@ -276,34 +276,47 @@ fn the_faults_of_a_state_are_restored_and_saved_again() {
     assert_eq!(snapshot(&rsm), bytes);
 }
 
+/// Applies a comparison in which this node has the digest `own`, and two other voters have 0.
+fn compare(rsm: &mut ReplicatedState, own: u64, has_snapshot: bool) {
+    let index = rsm.applied().next();
+    rsm.apply(index, Term(1), &operation::compare(instance(1).boot_id, 1), &mut Vec::new());
+    if has_snapshot {
+        rsm.on_snapshot();
+    }
+    for (node_id, digest) in [(instance(1).node_id, own), (NodeId(77), 0), (NodeId(78), 0)] {
+        let report = DigestReport {
+            index,
+            node_id,
+            program_version: 0,
+            voters: 3,
+            is_voter: true,
+            digest: Some(digest),
+            is_exact: true,
+            cost_us: None,
+        };
+        rsm.apply(rsm.applied().next(), Term(1), &operation::digest(&report), &mut Vec::new());
+    }
+}
+
 #[test]
 fn a_verdict_needs_a_snapshot_if_the_last_one_covers_its_comparison() {
     for has_snapshot in [false, true] {
         let mut rsm = with_hash_machine(instance(1), &limits());
-        let own = instance(1).node_id;
-        rsm.apply(Index(1), Term(1), &operation::compare(instance(1).boot_id, 1), &mut Vec::new());
-        if has_snapshot {
-            rsm.on_snapshot();
-        }
-        for (index, node_id) in (2..).zip([own, NodeId(77), NodeId(78)]) {
-            let digest = Some(u64::from(node_id == own));
-            let report = DigestReport {
-                is_exact: false,
-                index: Index(1),
-                node_id,
-                program_version: 0,
-                voters: 3,
-                is_voter: true,
-                digest,
-                cost_us: None,
-            };
-            rsm.apply(Index(index), Term(1), &operation::digest(&report), &mut Vec::new());
-        }
+        compare(&mut rsm, 1, has_snapshot);
         assert_eq!(rsm.summary().faults.diverged_at, Some(Index(1)));
         assert_eq!(rsm.summary().needs_snapshot, has_snapshot);
         rsm.on_snapshot();
         assert!(!rsm.summary().needs_snapshot);
     }
+}
+
+#[test]
+fn a_state_that_is_equal_again_replaces_the_snapshot_with_its_fault() {
+    let mut rsm = with_hash_machine(instance(1), &limits());
+    compare(&mut rsm, 1, false);
+    rsm.on_snapshot();
+    compare(&mut rsm, 0, false);
+    assert_eq!((rsm.summary().faults.diverged_at, rsm.summary().needs_snapshot), (None, true));
 }
 
 #[test]

@@ -6,7 +6,6 @@
 use std::sync::atomic::Ordering;
 
 use crate::engine::EngineConfig;
-use crate::engine::requests::ComparisonSettings;
 use crate::sim::checker::{Property, ensure};
 use crate::sim::harness::SECOND;
 use crate::sim::scenario::{Load, Scenario};
@@ -21,11 +20,9 @@ const DIFFERENCES_ARE_FOUND: Property = Property {
     source: "design goal: exact digests make each comparison binding",
 };
 
-/// These comparisons are routine ones, so only the exact digests make them binding.
 fn with_frequent_comparisons(mut config: EngineConfig, _seed: u64, _boot_id: u64) -> EngineConfig {
-    let comparisons = ComparisonSettings { delay_us: SECOND, is_binding: false };
     config.cluster.max_feature_level = None;
-    EngineConfig { comparisons: Some(comparisons), ..config }
+    EngineConfig { comparison_delay_us: Some(SECOND), ..config }
 }
 
 /// Waits until exactly these nodes have diverged. This must last while the clients send requests.

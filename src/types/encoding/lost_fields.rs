@@ -235,7 +235,6 @@ impl<'a> Visitor<'a> for Walk<'_, 'a> {
         let (mut first_name, mut is_empty) = (None, true);
         while let Some(key) = fields.next_key_seed(self.inner(outer))? {
             let Found::Text(name) = key else {
-                // Only a map has such a key, and each entry of a map counts.
                 is_empty = false;
                 first_name.get_or_insert(None);
                 fields.next_value_seed(self.inner(outer))?;
@@ -254,8 +253,9 @@ impl<'a> Visitor<'a> for Walk<'_, 'a> {
                 outer = hash(outer, tag);
             }
             let first_name = *first_name.get_or_insert(Some(name));
+            // The format does not distinguish a struct from a map, whose keys are data.
+            is_empty = false;
             if value != Found::Empty {
-                is_empty = false;
                 (self.visit)(Field { name, place, first_name, object_len }, self.path);
             }
         }

@@ -331,10 +331,11 @@ mod tests {
     #[track_caller]
     fn check_fields<T: Serialize + DeserializeOwned>(json: &str) {
         let lost = |fields: &str| lost::<T>(&json.replace("FIELDS", fields));
-        for empty in ["null", "false", "0", "0.0", r#""""#, "[]", "{}", r#"{"a":0,"b":{"c":[]}}"#] {
+        for empty in ["null", "false", "0", "0.0", r#""""#, "[]", "{}"] {
             assert_eq!(lost(&format!(r#""id":1,"fee":{empty}"#)), None, "{empty}");
         }
-        for data in ["true", "-1", "0.5", r#""\n""#, "[0]", r#"{"a":0,"secret":{"c":1}}"#] {
+        for data in ["true", "-1", "0.5", r#""\n""#, "[0]", r#"{"ann":0}"#, r#"{"secret":{"c":1}}"#]
+        {
             assert_eq!(lost(&format!(r#""id":1,"fee":{data}"#)).unwrap(), "fee", "{data}");
         }
         assert_eq!(lost(r#""number":1,"former":{"secret":{"a":1}}"#), None);
