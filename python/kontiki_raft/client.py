@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
 
 from . import _native, _outcome
+from .errors import RequestError
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
 from .replicated import Replicated, kind_of, parameters_of
@@ -105,6 +106,11 @@ def _check_options(cls: type, name: str, options: frozenset[str]) -> None:
 
 def _reply(output: tuple[int, int, str]) -> Any:
     outcome = _outcome.scan(output[2], 0)[0]
+    # The node itself has answered the command, for example because an operator has skipped it.
+    if isinstance(outcome, dict):
+        error = RequestError(f"the command has no reply: {outcome['error']}")
+        error.kind = "no_reply"
+        raise error
     if len(outcome) == 1:
         return outcome[0]
     raise _outcome.exception_of(*outcome)

@@ -1,5 +1,6 @@
 """The program `kontiki` in the wheel."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -7,9 +8,18 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from support import NAMES, free_ports
+from support import NAMES, eventually, free_ports
 
-from kontiki_raft import RaftNode, Shared, SharedClient
+from kontiki_raft import (
+    Client,
+    Fatal,
+    RaftNode,
+    Replicated,
+    RequestError,
+    Shared,
+    SharedClient,
+    command,
+)
 
 SCRIPT = [Path(sysconfig.get_path("scripts"), "kontiki")]
 MODULE = [sys.executable, "-m", "kontiki_raft"]
@@ -44,3 +54,22 @@ def test_the_program_is_the_third_vote_of_two_python_nodes(program, tmp_path):
             third.terminate()
         assert b"another kind" not in third.communicate(timeout=60)[1]
         assert third.returncode == 0
+
+
+class Failing(Replicated):
+    @command
+    def pay(self):
+        raise Fatal("on purpose")
+
+
+def test_a_retry_of_a_skipped_command_has_no_reply(tmp_path):
+    config = {"nodes": {"a": f"127.0.0.1:{free_ports(1)[0]}"}, "data_dir": str(tmp_path)}
+    with RaftNode(config, "a", Failing) as node:
+        with pytest.raises(RequestError):
+            Client(node, request_id="x").pay().wait()
+        eventually(lambda: list((tmp_path / "a").glob("failed-*")))
+    index = re.sub(r"\D", "", next((tmp_path / "a").glob("failed-*")).name)
+    subprocess.run([*SCRIPT, "skip", tmp_path / "a", index], check=True, timeout=60)
+    with RaftNode(config, "a", Failing) as node, pytest.raises(RequestError) as raised:
+        Client(node, request_id="x").pay().wait()
+    assert raised.value.kind == "no_reply" and "skipped" in str(raised.value)

@@ -129,7 +129,8 @@ pub(super) fn check_machine_index(applied: Index, saved: &PersistedState) -> Res
     }
     let reason = format!(
         "it has applied entry {applied}, but the log ends at entry {last_index}, and there is no \
-         other member; restore its storage from the same backup as the log"
+         other member; restore its storage from the same backup as the log, or move it away if the \
+         backup contains the state"
     );
     Err(Error::Machine { source: reason.into() })
 }

@@ -12,7 +12,7 @@ const RESET: &str = "restart this node with an empty directory";
 const CAUSES: &str = "Either `apply` is not deterministic, or equal states have different \
      snapshots: they may list a hash table, or come from different programs with the same \
      `program_version`. Visit a hash table or a set only in sorted order, in commands and in \
-     snapshots. In Rust, you can also implement `digest`";
+     snapshots, or implement `digest`";
 
 /// Logs each fault once.
 pub(super) struct StateWarnings<'a> {

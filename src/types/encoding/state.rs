@@ -128,7 +128,8 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(snapshot: &[u8]) -> Resul
     Err(format!(
         "the state has no field `{name}`, so its data in the snapshot would be lost. If you have \
          renamed the field, add `#[serde(alias = \"{name}\")]`. To drop the data, keep the field \
-         and its type with `#[serde(default, skip_serializing)]`. If a newer version of the program \
+         and its type with `#[serde(default, skip_serializing)]`. In both cases, also raise \
+         `program_version`, because the state gets another hash. If a newer version of the program \
          has added the field, start that version"
     )
     .into())
