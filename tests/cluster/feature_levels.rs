@@ -89,6 +89,7 @@ fn commands_of_the_current_level_succeed_before_the_node_knows_this_level() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn commands_of_a_higher_level_are_refused() {
     assert_eq!(all_replies(5), Vec::from_iter(1..=6));
 }

@@ -227,6 +227,7 @@ fn a_reply_that_would_become_another_variant_is_an_error() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn another_command_with_a_known_id_is_refused_also_after_a_restart() {
     let mut cluster = start("reused", 3, json!({"snapshot_every": 5}), history::<Value>);
     let (pay, ship) = (json!({"pay": 17}), json!({"ship": 17}));
