@@ -293,10 +293,29 @@ mod tests {
         assert_eq!(bytes, b"\xc1\x81\xa2at\x81\x92\x01\x02\xc3");
     }
 
+    /// With the feature `arbitrary_precision`, a `Value` would write its numbers as maps.
+    struct PlainNumbers<'a>(&'a Value);
+
+    impl Serialize for PlainNumbers<'_> {
+        fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+            match self.0 {
+                Value::Number(number) => match number.as_i64() {
+                    Some(integer) => integer.serialize(out),
+                    None => number.as_f64().serialize(out),
+                },
+                Value::Array(items) => out.collect_seq(items.iter().map(PlainNumbers)),
+                Value::Object(fields) => {
+                    out.collect_map(fields.iter().map(|(name, it)| (name, PlainNumbers(it))))
+                }
+                other => other.serialize(out),
+            }
+        }
+    }
+
     /// Returns the field that the error names, which must be the same in both formats.
     #[track_caller]
     fn lost<T: Serialize + DeserializeOwned>(json: &str) -> Option<String> {
-        let packed = to_message_pack(&serde_json::from_str::<Value>(json).unwrap()).unwrap();
+        let packed = to_message_pack(&PlainNumbers(&serde_json::from_str(json).unwrap())).unwrap();
         let [of_json, of_packed] = [json.as_bytes(), &packed].map(|bytes| {
             let error = restore::<T>(bytes).err()?.to_string();
             assert!(error.starts_with("the state has no field"), "{error}");
