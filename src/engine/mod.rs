@@ -802,7 +802,9 @@ impl<T> Engine<T> {
         // After a restart, the user's state machine may be ahead of the log. Its replies would then
         // contain entries that are not known to be committed. A removed node refuses all requests.
         let can_read = restore.is_none() && !self.is_machine_ahead_of(last);
-        let may_answer = can_read && !self.cluster.raft().is_removed();
+        // Before the first entry, the state machine may contain the data of another cluster.
+        let is_of_cluster = last > Index(0) || !self.has_machine;
+        let may_answer = can_read && is_of_cluster && !self.cluster.raft().is_removed();
         let queries = if may_answer { self.take_ready_queries(last, now) } else { Vec::new() };
         self.snapshotter.on_applying(self.cluster.raft().log().totals(before, last).memory_bytes);
         let snapshot = can_read.then(|| self.request_snapshot(last, now).map(Box::new)).flatten();

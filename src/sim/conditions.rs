@@ -37,10 +37,11 @@ pub(super) fn check_pending(
     let Some(thread) = node.apply_thread.as_ref().filter(|it| it.job.is_none()) else {
         return Ok(());
     };
-    // A node answers nothing while it waits for a snapshot, or for the entries that its state
-    // machine had applied before the start.
+    // A node answers nothing while it waits for its first entry, for a snapshot, or for the entries
+    // that its state machine had applied before the start.
     let applied = node.engine.applied();
-    if applied < node.engine.cluster().raft().log().base_index()
+    if applied.0 == 0
+        || applied < node.engine.cluster().raft().log().base_index()
         || applied < thread.rsm.machine.contains()
     {
         return Ok(());

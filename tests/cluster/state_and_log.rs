@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kontiki::{
-    BoxError, Client, Entry, Fatal, Health, Remote, Replicated, Request, Restorable, Role,
-    StateView, export,
+    BoxError, Client, Entry, Fatal, Health, Remote, Replicated, Request, RequestError, Restorable,
+    Role, StateView, export,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -206,6 +206,20 @@ fn a_restart_applies_no_command_twice_to_a_database() {
             assert_eq!(state(cluster.node(node)), json!(100), "{index:?} after a stop");
         }
     }
+}
+
+#[test]
+fn a_node_without_a_log_does_not_read_its_old_database() {
+    let host = Arc::<Host>::default();
+    let mut cluster = host.cluster(1, Index::Unknown).start();
+    pay(&cluster, 7);
+    host.with("node1", |rows| rows.sum = 3);
+    let added = cluster.new_member();
+    let read = || Request::local(&());
+    let error = request_error(cluster.node(added), read().within(ms(200)));
+    assert!(matches!(error, RequestError::Unavailable { .. }), "{error}");
+    ask(cluster.node(0), cluster.add_request(added));
+    assert_eq!(ask(cluster.node(added), read()).value, json!(70));
 }
 
 #[test]

@@ -220,10 +220,11 @@ impl Request {
     /// other nodes. It also works if there is no leader, but the state can be old. [`Reply::age`]
     /// limits the age of the state.
     ///
-    /// After a restart, a state machine that stores its own state
-    /// ([`StateMachine::applied`]) may be ahead of the entries that the node knows to be committed.
-    /// Local queries then wait until the node has heard from a leader. Like all queries, they also
-    /// wait for their turn in a [slow state machine](StateMachine#slow-state-machines).
+    /// Before its first entry, a state machine may contain the data of another cluster. After a
+    /// restart, one that stores its own state ([`StateMachine::applied`]) may be ahead of the
+    /// entries that the node knows to be committed. In both cases, local queries wait until the
+    /// node has heard from a leader. Like all queries, they also wait for their turn in a
+    /// [slow state machine](StateMachine#slow-state-machines).
     ///
     /// ```
     /// # use kontiki::{Config, RaftNode, Request};
