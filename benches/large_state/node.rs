@@ -156,6 +156,10 @@ fn execute_commands(
     for line in io::stdin().lock().lines() {
         let command: Value = serde_json::from_str(&line?)?;
         let answer = match command.as_str() {
+            // A node answers no query before it is a member.
+            Some("size") if node.check_committed_entry().role == kontiki::Role::Uninitialized => {
+                Value::Null
+            }
             Some("size") => node.client_request(Request::local(&Value::Null))?.wait()?.value,
             Some("reset") => {
                 // Reset the peak memory to the current value.
