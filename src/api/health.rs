@@ -232,7 +232,9 @@ impl Health {
         let is_joining = status.members.iter().any(|member| {
             member.node_id == Some(status.node_id) && member.role == MemberRole::PromotingLearner
         });
-        if is_joining || !is_recent(status.state_age) {
+        // No entry follows the first one until the initial state is saved.
+        let is_unsaved = status.applied_index <= 1 && status.details.snapshot_failure.is_some();
+        if !is_unsaved && (is_joining || !is_recent(status.state_age)) {
             return Health::CatchingUp { entries: status.details.unapplied_commits };
         }
         let is_busy = status.details.machine_busy_for.is_some_and(|time| time >= STUCK_AFTER);

@@ -334,7 +334,8 @@ pub trait StateMachine: Any + Send {
     /// # Errors
     ///
     /// After an error, the log is kept, and the node tries again later. Until then, its health is
-    /// [`SnapshotFailed`](crate::Health::SnapshotFailed).
+    /// [`SnapshotFailed`](crate::Health::SnapshotFailed). It applies no command before it has saved
+    /// the initial state.
     fn snapshot(&self) -> Result<Vec<u8>, BoxError>;
 
     /// Returns a view of the current state, which writes the same bytes as

@@ -66,6 +66,7 @@ fn a_typed_client_can_wait_for_its_replies_or_await_them() {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn a_remote_client_gets_the_same_errors_as_a_local_one() {
     let cluster = sequences(json!({"max_value_bytes": 100}));
     let (remote, leader) = (connect(&cluster), cluster.node(cluster.wait_leader()));

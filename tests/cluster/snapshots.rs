@@ -225,19 +225,19 @@ fn restarted_state_machine_gets_its_snapshot_and_the_entries_after_it() {
 fn failed_snapshot_is_tried_again_later() {
     for durable in [true, false] {
         let call_log = CallLog::default();
-        call_log.0.snapshot_fails.store(true, Ordering::SeqCst);
         let keys = json!({"snapshot_every": 10});
         let builder = ClusterBuilder::voters(1).durable_if(durable).keys(keys);
-        let cluster = call_log.configure(builder).build();
+        let cluster = call_log.configure(builder).start();
+        assert_eq!(state(cluster.node(0)), expected_state(0), "the initial state is saved");
+        call_log.0.snapshot_fails.store(true, Ordering::SeqCst);
         let events = cluster.configs[0].events();
-        cluster.node(0).start().expect("the node starts");
         for n in 0..50 {
             assert_eq!(ask(cluster.node(0), json!({ "n": n })).value, json!(1));
         }
-        let snapshot = |event: &Event| matches!(event, Event::Snapshot { received: false, .. });
+        let snapshot = |event: &Event| matches!(event, Event::Snapshot { index: 2.., .. });
         assert!(!events.try_iter().any(|event| snapshot(&event)));
         cluster.node(0).stop();
-        cluster.node(0).start().expect("the node starts without a snapshot");
+        cluster.node(0).start().expect("the node starts with the initial state");
         assert_eq!(state(cluster.node(0)), expected_state(50));
 
         call_log.0.snapshot_fails.store(false, Ordering::SeqCst);
@@ -709,9 +709,10 @@ fn node_stops_if_its_state_machine_ignores_a_read_error() {
 
 /// A single node has no heartbeats of others, which could end the pause.
 #[test]
-fn by_default_a_burst_causes_a_snapshot_at_once_and_further_ones_a_second_apart() {
-    let cluster = ClusterBuilder::voters(1).tally().start();
+fn by_default_the_snapshots_of_a_burst_are_a_second_apart() {
+    let cluster = ClusterBuilder::voters(1).tally().build();
     let (snapshots, started_at) = (cluster.configs[0].events(), Instant::now());
+    cluster.node(0).start().expect("the node starts");
     cluster.commit_all(0, 1000, (0..60_000).map(|_| json!(1)));
     let mut count = 0;
     until("a snapshot of all but 10,000 commands", || {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use kontiki::{
-    BoxError, Client, Entry, Fatal, Health, Remote, Replicated, Request, RequestError, Restorable,
-    Role, StateView, export,
+    BoxError, Client, Entry, Fatal, Health, Pending, Remote, Replicated, Request, RequestError,
+    Restorable, Role, StateView, export,
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,7 @@ struct Host {
     /// While it is locked, no view reads its database.
     views: Mutex<()>,
     view_count: AtomicU64,
+    fails_to_save: AtomicBool,
     fails_to_restore: AtomicBool,
 }
 
@@ -94,6 +95,9 @@ impl Replicated for Database {
 
 impl Restorable for Database {
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        if self.host.fails_to_save.load(Ordering::Relaxed) {
+            return Err("the database is locked".into());
+        }
         Ok(serde_json::to_vec(&self.host.with(&self.node, |rows| *rows))?)
     }
 
@@ -253,14 +257,16 @@ fn a_snapshot_replaces_the_old_database_of_a_new_member() {
 #[test]
 fn no_command_is_applied_before_the_initial_state_is_saved() {
     let host = Arc::<Host>::default();
-    let views = host.views.lock();
-    let cluster = host.cluster(1, Index::Copied).start();
-    let pending = cluster.node(0).client_request(10).expect("running");
-    until("further entries", || cluster.status_of(0).commit_index > 1);
-    request_error(cluster.node(0), Request::query(&()).within(ms(300)));
-    assert_eq!(cluster.status_of(0).applied_index, 1);
-    drop(views);
-    assert_eq!(pending.wait().expect("a reply").value, json!(10));
+    host.fails_to_save.store(true, Ordering::Relaxed);
+    let cluster = host.cluster(1, Index::Unknown).start();
+    let pending = cluster.node(0).client_request(Request::from(10).within(ms(60_000)));
+    let has_failed = || matches!(cluster.status_of(0).health(), Health::SnapshotFailed { .. });
+    until("the failed snapshot", has_failed);
+    let error = request_error(cluster.node(0), Request::query(&()).within(ms(300))).to_string();
+    assert!(error.contains("initial state cannot be saved: the database is locked"), "{error}");
+    assert_eq!(host.with("node0", |rows| rows.sum), 0);
+    host.fails_to_save.store(false, Ordering::Relaxed);
+    assert_eq!(pending.and_then(Pending::wait).expect("a reply").value, json!(10));
 }
 
 /// Returns a cluster whose newest snapshot is a backup. Its copy of the database also contains the 20

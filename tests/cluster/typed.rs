@@ -332,7 +332,6 @@ fn an_initial_state_that_cannot_be_saved_shows_in_the_health_at_once() {
         }
     }
     let node = single(|config| config.state_machine(|_| Patch(Some(None))));
-    assert_eq!(Client::<Patch>::new(&node).command(()).wait(), Ok(()));
     until("the health", || {
         matches!(node.check_committed_entry().health(), kontiki::Health::SnapshotFailed { .. })
     });

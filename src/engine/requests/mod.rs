@@ -125,11 +125,13 @@ impl Delivery {
 
 /// The state of the node, as far as it explains why a request has timed out.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TimeoutCauses {
+pub(crate) struct TimeoutCauses<'a> {
     /// A thread is working for the state machine.
     pub(crate) is_machine_busy: bool,
     /// The node is about to stop, and sends no more requests.
     pub(crate) is_stopping: bool,
+    /// Why the state machine cannot save its initial state.
+    pub(crate) unsaved: Option<&'a str>,
 }
 
 /// All requests that have not been answered yet. `T` identifies a request.
@@ -202,21 +204,24 @@ impl<T> PendingRequests<T> {
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
     /// answered.
-    pub(crate) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses, now: Time) {
-        let TimeoutCauses { is_machine_busy, is_stopping } = causes;
-        let late = |missing: &str, deadline| match is_stopping {
-            true => timeout_error(missing, deadline, "this node is stopping"),
-            false => deadline_error(cluster, missing, deadline, now),
+    pub(crate) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses<'_>, now: Time) {
+        let TimeoutCauses { is_machine_busy, is_stopping, unsaved } = causes;
+        let unsaved = unsaved.map(|reason| format!("the initial state cannot be saved: {reason}"));
+        let own_cause = is_stopping.then_some("this node is stopping").or(unsaved.as_deref());
+        let late = |missing: &str, deadline| match own_cause {
+            Some(cause) => timeout_error(missing, deadline, cause),
+            None => deadline_error(cluster, missing, deadline, now),
         };
         while let Some(command) = self.commands.take_expired(now) {
             let deadline = command.deadline;
-            self.results.push(command.fail(|| match is_stopping {
-                true => late("sent", deadline),
-                false => operation_deadline_error(cluster, "sent", deadline, now),
+            self.results.push(command.fail(|| match own_cause {
+                Some(_) => late("sent", deadline),
+                None => operation_deadline_error(cluster, "sent", deadline, now),
             }));
         }
         for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
             let reason = match waits_for {
+                _ if unsaved.is_some() => None,
                 WaitsFor::StateMachine if is_machine_busy => Some("the state machine is busy"),
                 WaitsFor::Condition if cluster.raft().leader().is_some() => {
                     Some("its condition was not met")

@@ -16,7 +16,8 @@ use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 
 use super::cluster::{TRIP, TestCluster};
 
-const BUSY_MACHINE: TimeoutCauses = TimeoutCauses { is_machine_busy: true, is_stopping: false };
+const BUSY_MACHINE: TimeoutCauses =
+    TimeoutCauses { is_machine_busy: true, is_stopping: false, unsaved: None };
 
 #[test]
 fn requests_without_a_majority_end_at_their_deadline() {
