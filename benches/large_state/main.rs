@@ -141,6 +141,7 @@ fn measure(folder: &Path, rate: Option<u64>, megabytes: u64, streams: bool) -> R
         if number >= 2 {
             let mut keys = json!({
                 "nodes": ports, "data_dir": data_dir, "request_timeout_ms": 60_000,
+                "secret": false,
                 "snapshot_every": SNAPSHOT_EVERY, "snapshot_every_bytes": LOG_BYTES,
             });
             if let Some(rate) = rate {

@@ -113,7 +113,7 @@ fn config(task: &Value, is_member: bool) -> Result<Config> {
     let mut keys = json!({
         "nodes": {LEADER: address(&task["port"])},
         "data_dir": task["data_dir"], "request_timeout_ms": TIMEOUT.as_millis() as u64,
-        "snapshot_every": entries, "snapshot_every_bytes": bytes,
+        "snapshot_every": entries, "snapshot_every_bytes": bytes, "secret": false,
     });
     if is_member {
         keys["nodes"][MEMBER] = address(&task["member_port"]);

@@ -70,6 +70,7 @@ impl Cluster {
     fn start(has_snapshots: bool) -> Result<Cluster> {
         let never = json!({"snapshot_every": 1_000_000_000, "snapshot_every_bytes": 1_u64 << 39});
         let config = Config::local(["a", "b", "c"])?
+            .with(serde_json::json!({"secret": false}))?
             .with(json!({"busy_poll_us": 0}))?
             .with(if has_snapshots { json!({}) } else { never })?
             .state_machine(|_| Shared::default())

@@ -34,6 +34,7 @@ class Event:
     received: bool = False
     reason: str | None = None
     count: int = 0
+    token: int | None = None
 
 
 class Events:
@@ -89,7 +90,7 @@ class Config:
     """A config from a file or a dict. Its methods return changed copies.
 
     Nodes store their logs in `data`, next to the file or in the current directory. With other
-    addresses than loopback, they need `secret_file`.
+    addresses than loopback, they need `secret_file`, and `Request.bootstrap` for the first start.
 
     For a `Remote`, a list of addresses such as `["10.0.0.1:5565"]` is enough.
     """
@@ -111,7 +112,7 @@ class Config:
 
     @staticmethod
     def local(names: Iterable[str]) -> "Config":
-        """Returns a config with free ports and logs in memory, for nodes in one program."""
+        """Returns a config with free ports, a secret and logs in memory, for one program."""
         return Config(_native.Config.local(list(names)))
 
     def replace(self, **keys: object) -> "Config":

@@ -53,10 +53,13 @@ class RaftNode:
     ) -> None:
         keys = config if isinstance(config, Mapping) else json.loads(Path(config).read_bytes())
         if "nodes" not in keys:
-            # This format has no place for a secret.
-            nodes = {key: it for key, it in keys.items() if key != "leader"}
-            config = {"nodes": nodes, "secret": False}
+            config = {"nodes": {key: it for key, it in keys.items() if key != "leader"}}
         settings = Config(config)
+        if "nodes" not in keys and not settings._config.uses_only_loopback():
+            # This format has no place for a secret.
+            settings = settings.replace(secret=False)
+        if "bootstrap" not in keys:
+            settings = settings.replace(bootstrap="all")
         if "nodes" not in keys or "data_dir" not in keys:
             settings = settings.replace(data_dir=False)
         self.name = name

@@ -52,6 +52,11 @@ class Request:
         return Request("lookup", request_id)
 
     @staticmethod
+    def bootstrap() -> "Request":
+        """Creates the cluster, like `kontiki bootstrap`. It has no effect on one that exists."""
+        return Request("bootstrap")
+
+    @staticmethod
     def add_member(name: str, address: str) -> "Request":
         return Request("add_member", encode([name, address], "member"))
 

@@ -50,6 +50,10 @@ impl Config {
         Ok(Config(self.0.clone().tags(name, tags)?))
     }
 
+    fn uses_only_loopback(&self) -> bool {
+        self.0.uses_only_loopback()
+    }
+
     fn events(&self) -> Events {
         Events(self.0.events())
     }
@@ -108,14 +112,16 @@ fn event_json(event: Event) -> Value {
         Event::Members { index, voters, learners, .. } => {
             json!({"kind": "members", "index": index, "voters": voters, "learners": learners})
         }
-        Event::MemberUp { member, index, tags, .. } => {
-            json!({"kind": "member_up", "member": member, "index": index, "tags": tags})
+        Event::MemberUp { member, index, token, tags, .. } => {
+            json!({
+                "kind": "member_up", "member": member, "index": index, "token": token, "tags": tags,
+            })
         }
         Event::MemberTags { member, tags, .. } => {
             json!({"kind": "member_tags", "member": member, "tags": tags})
         }
-        Event::MemberDown { member, index, .. } => {
-            json!({"kind": "member_down", "member": member, "index": index})
+        Event::MemberDown { member, index, token, .. } => {
+            json!({"kind": "member_down", "member": member, "index": index, "token": token})
         }
         Event::Snapshot { index, received, .. } => {
             json!({"kind": "snapshot", "index": index, "received": received})

@@ -138,7 +138,7 @@ impl Replicated for PythonClass {
     }
 
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
-        self.notify(("on_liveness_change", member, liveness.up, liveness.index));
+        self.notify(("on_liveness_change", member, liveness.up, liveness.token));
     }
 
     fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {

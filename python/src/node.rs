@@ -44,6 +44,7 @@ impl Request {
             "add_learner" => member().map(|(name, address)| Built::add_learner(name, address))?,
             "remove_member" => Built::remove_member(text),
             "transfer_leadership" => Built::transfer_leadership(text),
+            "bootstrap" => Built::bootstrap(),
             "compare_states" => Built::compare_states(),
             "until_up" => Built::until_up(),
             "until_down" => Built::until_down(serde_json::from_str(&text)?),

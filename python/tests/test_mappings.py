@@ -116,10 +116,10 @@ def test_integers_of_128_bits_stay_exact(connect):
 
 READER = """
 import sys
-from kontiki_raft import Remote, SharedClient
+from kontiki_raft import Config, Remote, SharedClient
 def peak_mb():
     return next(int(it.split()[1]) for it in open("/proc/self/status") if "VmHWM" in it) // 1024
-values = SharedClient(Remote([sys.argv[1]])).map("map")
+values = SharedClient(Remote(Config([sys.argv[1]]).replace(secret=False))).map("map")
 len(values)
 before = peak_mb()
 print(len(values.copy()), peak_mb() - before)
@@ -128,7 +128,7 @@ print(len(values.copy()), peak_mb() - before)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the memory from /proc")
 def test_a_large_read_needs_little_more_memory_than_its_result():
-    with RaftNode(Config.local(["a"]), "a", Shared) as node:
+    with RaftNode(Config.local(["a"]).replace(secret=False), "a", Shared) as node:
         records = [{"id": number, "name": "ann", "is_on": True} for number in range(2_500)]
         SharedClient(node).map("map").update({str(key): records for key in range(40)})
         address = node.check_committed_entry().members[0].address

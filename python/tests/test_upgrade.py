@@ -34,7 +34,8 @@ class Site:
         self.pool, self.is_ending = ThreadPoolExecutor(), threading.Event()
         self.loops = []
         addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        config = {"nodes": dict(zip(NAMES, addresses, strict=True)), "data_dir": "data"}
+        nodes = dict(zip(NAMES, addresses, strict=True))
+        config = {"nodes": nodes, "data_dir": "data", "secret": False}
         config |= {"snapshot_every": 40, "election_timeout_ms": [300, 500]}
         config |= {"max_feature_level": RELEASE_LEVEL}
         # A busy machine must not take the locks of a member.

@@ -98,6 +98,8 @@ pub enum Event {
         member: String,
         /// Index of the log entry with the change.
         index: u64,
+        /// The [fencing token](crate::Liveness::token) of the change.
+        token: u64,
         /// The [tags](crate::Config::tags) of the member.
         tags: BTreeMap<String, String>,
     },
@@ -122,6 +124,8 @@ pub enum Event {
         member: String,
         /// Index of the log entry with the change.
         index: u64,
+        /// The [fencing token](crate::Liveness::token) of the change.
+        token: u64,
     },
     /// The node has saved or received a snapshot, which covers its log up to this index.
     ///

@@ -31,7 +31,8 @@ pub enum Health {
         /// Names of the nodes that this node waits for ([`Status::waiting_for`]).
         waiting_for: Vec<String>,
         /// Whether these nodes have a cluster without this node, as after a restore. The node waits
-        /// for `kontiki add` or [`Request::add_member`](crate::Request::add_member) then.
+        /// for `kontiki add` or [`Request::add_member`](crate::Request::add_member) then. If
+        /// `waiting_for` is empty, it waits for [`Request::bootstrap`](crate::Request::bootstrap).
         needs_operator: bool,
     },
     /// The state of the node is more than two seconds old (or four heartbeat intervals, if that is
@@ -255,6 +256,11 @@ impl fmt::Display for Health {
         match self {
             Health::Ready => f.write_str("ready"),
             Health::Stopped => f.write_str("stopped"),
+            Health::Starting { waiting_for, needs_operator: true } if waiting_for.is_empty() => f
+                .write_str(
+                    "starting: no voter has a log. Check their volumes, or create a new cluster \
+                     with `kontiki bootstrap`",
+                ),
             Health::Starting { waiting_for, .. } if waiting_for.is_empty() => {
                 f.write_str("starting")
             }

@@ -122,7 +122,12 @@ impl Status {
     /// Reads the result of `to_remote_json`. Returns `None` if it is invalid.
     pub(crate) fn from_remote_json(json: &Value) -> Option<Status> {
         let details = StatusDetails::deserialize(json).ok()?;
-        Some(Status { details, ..StatusJson::deserialize(&json["public"]).ok()? })
+        let mut status = Status { details, ..StatusJson::deserialize(&json["public"]).ok()? };
+        // During a rolling upgrade, nodes of feature level 4 report only the index.
+        for liveness in status.members.iter_mut().filter_map(|member| member.liveness.as_mut()) {
+            liveness.token = liveness.token.max(liveness.index);
+        }
+        Some(status)
     }
 }
 
@@ -187,7 +192,9 @@ mod tests {
     #[test]
     fn a_status_has_the_json_of_the_release() {
         let status = Status::from_remote_json(&released_status()).expect("a valid status");
-        assert_eq!(status.to_remote_json(), released_status());
+        let mut expected = released_status();
+        expected["public"]["members"][0]["liveness"]["token"] = json!(3);
+        assert_eq!(status.to_remote_json(), expected);
     }
 
     #[test]

@@ -35,8 +35,7 @@ pub use crate::types::role::Role;
 /// assert!(known.is_voter() && known.quorum_ago.is_some());
 /// let [member] = &known.members[..] else { panic!("{known}") };
 /// assert!(member.is_up() && member.is_voter());
-/// let token = member.liveness.unwrap().index; // a fencing token
-/// assert_eq!(known.fencing_token, Some(token));
+/// assert_eq!(known.fencing_token, Some(member.liveness.unwrap().token));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
@@ -69,8 +68,8 @@ pub struct Status {
     /// processed. On a follower, it does not include the time that the leader's last heartbeat spent
     /// in the network.
     pub quorum_ago: Option<Duration>,
-    /// Index of the log entry that marked this node as up after its current start. `None` if there
-    /// is no such entry yet, if the node is stopping, or if the cluster may have marked it down: the
+    /// The [token](Liveness::token) of the entry that marked this node as up after its current start.
+    /// `None` if there is no such entry yet, if the node is stopping, or if the cluster may have marked it down: the
     /// leader has not confirmed the token for `failure_timeout_ms`. After an election, the same token can
     /// return. [`Request::until_up`](crate::Request::until_up) and
     /// [`until_down`](crate::Request::until_down) wait for these changes.
@@ -81,7 +80,7 @@ pub struct Status {
     /// result valid ([`guide::failure_detector`](crate::guide::failure_detector)).
     ///
     /// It may be updated slightly later than [`on_commit`](crate::Config::on_commit) is called.
-    /// Compared with an index from a log entry, a smaller value therefore proves nothing, but a
+    /// Compared with a token from a log entry, a smaller value therefore proves nothing, but a
     /// greater one proves that the node was down in between.
     pub fencing_token: Option<u64>,
     /// Nodes that this node waits for before it can bootstrap or join its cluster. Empty once it
@@ -129,6 +128,7 @@ pub struct Status {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StatusDetails {
     /// Whether the nodes in `Status::waiting_for` have a cluster, to which an operator must add this node.
+    /// Without such nodes: whether an operator must request the bootstrap.
     pub(crate) needs_operator: bool,
     /// Number of entries that are known to be committed, but not applied yet.
     pub(crate) unapplied_commits: u64,
@@ -236,7 +236,9 @@ impl fmt::Display for Status {
             Some(entry) => write!(f, ", entry {}", entry.index)?,
             None => f.write_str(", no entries")?,
         }
-        if self.details.needs_operator {
+        if self.details.needs_operator && self.waiting_for.is_empty() {
+            f.write_str(", waiting for `kontiki bootstrap`")?;
+        } else if self.details.needs_operator {
             f.write_str(", waiting for `kontiki add`")?;
         } else if !self.waiting_for.is_empty() {
             write!(f, ", waiting for {}", self.waiting_for.join(", "))?;
@@ -277,11 +279,12 @@ pub struct MemberStatus {
     /// members many times per second. Other nodes communicate with each other only occasionally.
     #[serde(rename = "heard_ago_seconds", with = "seconds")]
     pub heard_ago: Option<Duration>,
-    /// Whether this node expected a message from the member and has missed more than two
-    /// heartbeats. This is only possible if this node or the member is the leader.
+    /// Whether this node expected a message from the member and has missed more than two heartbeats, or
+    /// has found its port closed. While the cluster works, this node or the member must be the leader.
+    /// A node that has no contact with a majority suspects each member that is silent.
     ///
-    /// This is local information. It is available earlier than `liveness`, but it is often wrong. A
-    /// node that has no contact with a majority suspects no other node.
+    /// This is local information, and often wrong. It is available earlier than `liveness`, and also
+    /// without a majority, when `liveness` cannot change.
     pub suspected: bool,
     /// Number of log entries that the leader has sent or will send, and that the member has not
     /// confirmed. `None` for the node itself, if this node is not the leader, and until the member
@@ -319,10 +322,15 @@ impl MemberStatus {
 pub struct Liveness {
     /// Whether the member is up.
     pub up: bool,
-    /// Index of the log entry with this change. Later changes have greater indexes, so you can use
-    /// the index as a fencing token: work that a member started while it was up at this index is
-    /// invalid as soon as there is a newer change for this member.
+    /// Index of the log entry with this change.
     pub index: u64,
+    /// The fencing token. Later changes have greater tokens: work that a member started while it was up
+    /// with this token is invalid as soon as there is a newer change for this member.
+    ///
+    /// It equals `index` until the cluster is [restored](crate::guide::operations#backups). A restore
+    /// repeats indexes, so the token then adds the Unix time of the restore in microseconds.
+    #[serde(default)]
+    pub token: u64,
     #[serde(skip)]
     follows_stop: bool,
 }
@@ -338,7 +346,12 @@ impl Liveness {
     /// assert_eq!(liveness.index, 7);
     /// ```
     pub fn new(up: bool, index: u64) -> Liveness {
-        Liveness { up, index, follows_stop: false }
+        Liveness { up, index, token: index, follows_stop: false }
+    }
+
+    /// Returns this change in a cluster with this `Membership::token_base`.
+    pub(crate) fn with_token_base(self, base: u64) -> Liveness {
+        Liveness { token: base.saturating_add(self.index), ..self }
     }
 
     /// Returns this change with another value of [`follows_stop`](Liveness::follows_stop).
@@ -358,13 +371,18 @@ impl Liveness {
 
 impl PartialEq for Liveness {
     fn eq(&self, other: &Liveness) -> bool {
-        (self.up, self.index) == (other.up, other.index)
+        (self.up, self.index, self.token) == (other.up, other.index, other.token)
     }
 }
 
 impl fmt::Debug for Liveness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Liveness").field("up", &self.up).field("index", &self.index).finish()
+        let Liveness { up, index, token, .. } = self;
+        f.debug_struct("Liveness")
+            .field("up", up)
+            .field("index", index)
+            .field("token", token)
+            .finish()
     }
 }
 

@@ -18,6 +18,10 @@
 //! 6. No voter has `"bootstrap": "never"` in its config.
 //! 7. All voters have a state machine, or none has.
 //! 8. The initial states of the voters are equal, so that the cluster replaces nobody's data.
+//! 9. If a voter awaits a request, a client has sent one to any node, and it has not timed out. Empty
+//!    directories do not show whether the cluster is new, or has lost its volumes.
+//! 10. If it is the only voter, it has listened for a moment, and no cluster sends it datagrams.
+//!     Its cluster may have grown, and it may have lost its log since.
 //!
 //! The bootstrap record has index 1 and term 0. It contains the names and addresses of all nodes in
 //! the file, and the node ids of the voters. Every node that has the record sends it to the
@@ -58,7 +62,7 @@
 //!    can have elected it, so they are a majority. They belong to A and never vote in B, so B does
 //!    not elect a leader.
 //!
-//! The proof does not need the time limit in condition 2, nor the conditions 4 to 8.
+//! The proof does not need the time limit in condition 2, nor the conditions 4 to 10.
 //!
 //! # Bootstrap by a majority
 //!
@@ -111,7 +115,7 @@ use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::membership::{Member, MemberRole, Membership};
 
-use super::context::{Context, members_payload};
+use super::context::{Context, Listening, members_payload};
 use super::diagnostics::failure::{Failure, InputError, ObsoleteLog};
 use super::diagnostics::trace::{BootstrapWait, TraceEvent, TraceLevel};
 use super::peers::settings::Settings;
@@ -137,6 +141,9 @@ const MISSING_VOTER_TIMEOUT_US: u64 = 2_000_000;
 const MISSING_VOTER_STEP_US: u64 = 500_000;
 /// Time after the start in which the bootstrap waits for the learners, in microseconds.
 const LEARNER_WAIT_US: u64 = 300_000;
+/// Time after the last datagram of a cluster in which the only voter creates no other one, in
+/// microseconds. It spans several challenges.
+const HEARD_CLUSTER_US: u64 = 3_000_000;
 
 /// The state of the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,6 +169,10 @@ enum BootstrapStatus {
     MachinesDiffer(Vec<String>),
     /// These voters have another initial state than this node.
     StatesDiffer(Vec<String>),
+    /// The voters are ready, and only a request is missing.
+    Unrequested,
+    /// The only voter listens for an existing cluster, and has heard this one.
+    Listening(Option<ClusterId>),
 }
 
 /// Whether a cluster can still elect its first leader, from the view of a voter whose log contains
@@ -191,8 +202,8 @@ pub struct Bootstrap {
     next_wait_log_at: Time,
     /// Whether it was logged that voters are missing for the bootstrap.
     missing_voters: bool,
-    /// Whether it was logged that a config or an initial state forbids the bootstrap.
-    forbidden_bootstrap: bool,
+    /// The last logged obstacle to the bootstrap that an operator has to remove.
+    obstacle: Option<BootstrapWait>,
     /// Whether it was logged that this uninitialized node is too old for a cluster.
     unsupported_cluster: bool,
     /// Peers whose config files name other voters.
@@ -206,13 +217,15 @@ impl Bootstrap {
         Bootstrap { next_wait_log_at: now, ..Bootstrap::default() }
     }
 
-    /// Returns when to call `report_bootstrap_wait` next.
-    pub fn deadline(&self) -> Time {
-        self.next_wait_log_at
+    /// Returns when to call `try_bootstrap` and `report_bootstrap_wait` next.
+    pub fn deadline(&self, cx: &Context) -> Time {
+        cx.listening.map_or(self.next_wait_log_at, |it| it.until.min(self.next_wait_log_at))
     }
 
     /// Returns a new cluster if this node is ready and responsible for the bootstrap.
     pub fn try_bootstrap(&mut self, cx: &mut Context, now: Time) -> Option<Join> {
+        cx.bootstrap_requested_until.take_if(|until| now >= *until);
+        cx.listening.take_if(|listening| now >= listening.until);
         if cx.raft.hard_state().cluster.is_some() || cx.config.is_worker {
             return None;
         }
@@ -226,6 +239,8 @@ impl Bootstrap {
             | BootstrapStatus::Forbidden(_)
             | BootstrapStatus::MachinesDiffer(_)
             | BootstrapStatus::StatesDiffer(_)
+            | BootstrapStatus::Unrequested
+            | BootstrapStatus::Listening(_)
             | BootstrapStatus::Remembered(_) => cx.peers.end_round(),
         }
         None
@@ -286,11 +301,8 @@ impl Bootstrap {
             return;
         }
         let is_first = self.next_wait_log_at == cx.peers.started_at();
-        // Different config files have already been reported.
-        let is_reported =
-            |wait: &BootstrapWait| matches!(wait, BootstrapWait::ForSameVoters { .. });
-        if !is_first && let Some(wait) = bootstrap_wait(cx, now).filter(|wait| !is_reported(wait)) {
-            cx.trace(TraceLevel::Changes, || TraceEvent::Waiting(wait));
+        if !is_first && let Some(wait) = bootstrap_wait(cx, now) {
+            self.report_wait(cx, wait);
         }
         let waited_us = now.since(cx.peers.started_at());
         let interval_us = match is_first {
@@ -299,9 +311,6 @@ impl Bootstrap {
         };
         self.next_wait_log_at = now.plus(interval_us);
         self.report_missing_voters(cx, now);
-        if !is_first {
-            self.report_forbidden_bootstrap(cx, now);
-        }
     }
 
     /// Warns once if the cluster cannot be bootstrapped because voters do not answer.
@@ -318,14 +327,21 @@ impl Bootstrap {
         }
     }
 
-    /// Warns once if only a config or an initial state prevents the bootstrap.
-    fn report_forbidden_bootstrap(&mut self, cx: &mut Context, now: Time) {
-        use BootstrapWait::{ForExistingCluster, ForSameState};
-        if !self.forbidden_bootstrap
-            && let Some(wait @ (ForExistingCluster(_) | ForSameState(_))) = bootstrap_wait(cx, now)
-        {
-            self.forbidden_bootstrap = true;
-            cx.warn(wait.to_string());
+    /// Logs what this node waits for. The first line about an obstacle for an operator is a warning.
+    fn report_wait(&mut self, cx: &mut Context, wait: BootstrapWait) {
+        use BootstrapWait::{
+            ForExistingCluster, ForRequest, ForSameState, ForSameVoters, ForSilence,
+        };
+        match wait {
+            // `report_different_voters` has logged it.
+            ForSameVoters { .. } => {}
+            ForExistingCluster(_) | ForSameState(_) | ForRequest | ForSilence(Some(_))
+                if self.obstacle.as_ref() != Some(&wait) =>
+            {
+                cx.warn(wait.to_string());
+                self.obstacle = Some(wait);
+            }
+            _ => cx.trace(TraceLevel::Changes, || TraceEvent::Waiting(wait)),
         }
     }
 
@@ -339,6 +355,15 @@ impl Bootstrap {
             let waiting = waiting_for_same_voters(cx, new_names);
             cx.trace(TraceLevel::Changes, || TraceEvent::Warning(waiting.to_string()));
         }
+    }
+}
+
+/// Records a datagram from a member of this cluster. It need not be readable: with a secret, a node
+/// cannot open the heartbeats for its former instance.
+pub fn on_datagram_of(cx: &mut Context, cluster: ClusterId, now: Time) {
+    if cluster.0 != 0 && cx.config.listens_for_cluster() {
+        let until = now.plus(HEARD_CLUSTER_US + cx.config.listen_us);
+        cx.listening = Some(Listening { until, heard: Some(cluster) });
     }
 }
 
@@ -390,6 +415,7 @@ pub fn on_bootstrapped(
 /// Joins a cluster. If the bootstrap record is known, the log starts with it.
 pub fn join_cluster(cx: &mut Context, Join { cluster, record }: Join) {
     cx.peers.on_joined(cluster);
+    cx.bootstrap_requested_until = None;
     if let Some(record) = &record {
         assert!(record.cluster == cluster, "the bootstrap record of another cluster");
         assert!(record.history.last_index() <= Index(1), "the bootstrap record names a change");
@@ -454,6 +480,8 @@ pub fn bootstrap_wait(cx: &Context, now: Time) -> Option<BootstrapWait> {
         BootstrapStatus::Forbidden(names) => Some(BootstrapWait::ForExistingCluster(names)),
         BootstrapStatus::MachinesDiffer(names) => Some(BootstrapWait::ForSameMachine(names)),
         BootstrapStatus::StatesDiffer(names) => Some(BootstrapWait::ForSameState(names)),
+        BootstrapStatus::Unrequested => Some(BootstrapWait::ForRequest),
+        BootstrapStatus::Listening(heard) => Some(BootstrapWait::ForSilence(heard)),
         BootstrapStatus::FilesDiffer(names) => Some(waiting_for_same_voters(cx, names)),
     }
 }
@@ -469,10 +497,13 @@ fn waiting_for_same_voters(cx: &Context, names: Vec<String>) -> BootstrapWait {
 fn bootstrap_status(cx: &Context, now: Time) -> BootstrapStatus {
     let (node_id, voters) = (cx.raft.me().node_id, cx.voters_in_file);
     match status_of_peers(&cx.peers, &cx.config.own, node_id, voters, cx.settings(), now) {
-        BootstrapStatus::Here(members) => match missing_lost_voters(cx) {
-            missing if missing.is_empty() => BootstrapStatus::Here(members),
-            missing => BootstrapStatus::Missing(missing),
-        },
+        status @ (BootstrapStatus::Here(_) | BootstrapStatus::Unrequested) => {
+            match (missing_lost_voters(cx), cx.listening) {
+                (missing, _) if !missing.is_empty() => BootstrapStatus::Missing(missing),
+                (_, Some(listening)) => BootstrapStatus::Listening(listening.heard),
+                (_, None) => status,
+            }
+        }
         status => status,
     }
 }
@@ -561,24 +592,31 @@ fn status_of_peers(
     if own.voter && settings.forbids_bootstrap {
         return BootstrapStatus::Forbidden(Vec::new());
     }
-    let forbid =
-        peers.names(|peer| peer.node.voter && is_ready(peer) && peer.profile.forbids_bootstrap);
+    let forbid = peers
+        .names(|peer| peer.node.voter && is_ready(peer) && peer.profile.settings.forbids_bootstrap);
     if !forbid.is_empty() {
         return BootstrapStatus::Forbidden(forbid);
     }
     let differ = peers.names(|peer| {
-        let machines = peer.profile.has_machine.zip(settings.has_machine);
+        let machines = peer.profile.settings.has_machine.zip(settings.has_machine);
         peer.node.voter && is_ready(peer) && machines.is_some_and(|(theirs, own)| theirs != own)
     });
     if own.voter && !differ.is_empty() {
         return BootstrapStatus::MachinesDiffer(differ);
     }
     let differ = peers.names(|peer| {
-        let states = peer.profile.initial_state.zip(settings.initial_state);
+        let states = peer.profile.settings.initial_state.zip(settings.initial_state);
         peer.node.voter && is_ready(peer) && states.is_some_and(|(theirs, own)| theirs != own)
     });
     if own.voter && !differ.is_empty() {
         return BootstrapStatus::StatesDiffer(differ);
+    }
+    let awaits_request = own.voter && settings.awaits_request
+        || voters().any(|peer| is_ready(peer) && peer.profile.settings.awaits_request);
+    let has_request = settings.has_request
+        || peers.peers().iter().any(|peer| is_ready(peer) && peer.profile.settings.has_request);
+    if awaits_request && !has_request {
+        return BootstrapStatus::Unrequested;
     }
     let first = voters()
         .filter(|peer| is_ready(peer))

@@ -4,15 +4,16 @@
 //!
 //! | this node | reaction to this *hint* |
 //! |---|---|
-//! | leads | starts the round of heartbeats that confirms the failure (`detector`) |
-//! | follows this peer | gives up its leader, and starts a pre-vote (`raft::election`) |
+//! | any | reports the peer as `suspected` in its status |
+//! | follows this peer | also gives up its leader, and starts a pre-vote (`raft::election`) |
 //!
 //! A follower only answers its leader. So it sends a `Hello` as a probe if a heartbeat is late, or if
 //! another voter has started a pre-vote.
 //!
-//! A firewall can send the same answer for a running node, and nothing authenticates it. So a hint only
-//! replaces a timeout, and no guarantee depends on a timeout. A later message of the peer *refutes* the
-//! hint. Further hints about this instance are then ignored, so they cause no endless elections.
+//! A firewall can send the same answer for a running node, and nothing authenticates it. An election on a
+//! false hint is harmless. A verdict of the `detector` is not, because it ends claims, so it always waits
+//! for its timeout. A later message of the peer *refutes* the hint. Further hints about this instance are
+//! then ignored, so they cause no endless elections.
 
 use std::collections::BTreeMap;
 
@@ -77,9 +78,9 @@ impl ClosedPorts {
         }
     }
 
-    /// Returns the instances that have probably ended.
-    pub fn ended(&self) -> Vec<NodeInstance> {
-        self.hints.values().filter(|hint| !hint.is_refuted).map(|hint| hint.instance).collect()
+    /// Returns the time of the last hint about this peer, unless it has answered since.
+    pub fn hint_at(&self, peer: NodeId) -> Option<Time> {
+        self.hints.get(&peer).filter(|hint| !hint.is_refuted).map(|hint| hint.at)
     }
 
     /// Returns when to probe the leader, which sends a heartbeat at this interval.

@@ -37,6 +37,12 @@ pub struct ClusterConfig {
     pub bootstrap_by_majority: bool,
     /// Whether this node may be a voter at the bootstrap of a cluster.
     pub may_bootstrap: bool,
+    /// Whether a bootstrap with this node as a voter needs a request.
+    pub awaits_bootstrap_request: bool,
+    /// Time after its start in which the only voter listens for an existing cluster, in microseconds.
+    pub listen_us: u64,
+    /// Whether this node keeps its log in memory.
+    pub is_volatile: bool,
     /// Whether this node has a state machine.
     pub has_machine: bool,
     /// The name of its type, for warnings (`machines`).
@@ -60,6 +66,13 @@ pub struct ClusterConfig {
     /// proposals.
     pub unapplied: BacklogLimit,
     pub raft: RaftConfig,
+}
+
+impl ClusterConfig {
+    /// Returns whether no other node must agree to a bootstrap, so that this node listens first.
+    pub fn listens_for_cluster(&self) -> bool {
+        self.listen_us > 0 && self.own.voter && self.others.iter().all(|node| !node.voter)
+    }
 }
 
 type Decode = dyn Fn(&[u8]) -> Option<Result<(), String>> + Send + Sync;

@@ -45,6 +45,17 @@ pub struct Context {
     /// Set while this node asks to join (`joins`).
     pub application: Option<Application>,
     pub handover: Handover,
+    /// When the last request for the bootstrap times out.
+    pub bootstrap_requested_until: Option<Time>,
+    /// Set while the only voter cannot rule out that it has lost the log of a larger cluster.
+    pub listening: Option<Listening>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Listening {
+    pub until: Time,
+    /// The cluster whose member has last sent a datagram to this node.
+    pub heard: Option<ClusterId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,6 +78,8 @@ impl Context {
         let voters_in_file = fingerprint(config.others.iter().chain([&config.own]));
         let (outbox, handover) = Default::default();
         let application = config.is_worker.then(Application::default);
+        let listening = Listening { until: now.plus(config.listen_us), heard: None };
+        let listening = Some(listening).filter(|_| config.listens_for_cluster());
         let mut cx = Context {
             config,
             voters_in_file,
@@ -76,6 +89,8 @@ impl Context {
             failure: None,
             application,
             handover,
+            bootstrap_requested_until: None,
+            listening,
         };
         cx.update_peers();
         cx
@@ -179,9 +194,18 @@ impl Context {
             election_timeout_us: self.config.raft.election_timeout_us,
             bootstrap_by_majority: self.config.bootstrap_by_majority,
             forbids_bootstrap: !self.config.may_bootstrap,
+            awaits_request: self.config.awaits_bootstrap_request,
+            has_request: self.bootstrap_requested_until.is_some(),
+            is_volatile: self.config.is_volatile,
             has_machine: Some(self.config.has_machine),
             initial_state: self.config.initial_state.filter(|_| self.raft.log().is_empty()),
         }
+    }
+
+    /// Returns whether this node has its log on disk, and the peer has it in memory.
+    pub fn lacks_disk(&self, node_id: NodeId) -> bool {
+        let peer = self.peers.by_node_id(node_id);
+        !self.config.is_volatile && peer.is_some_and(|peer| peer.profile.settings.is_volatile)
     }
 
     /// Returns whether this node has lost several elections since it last knew a leader.

@@ -16,9 +16,6 @@
 //! - *Down*: a majority has answered this round, but the suspected member has not done so within a
 //!   heartbeat interval. The leader proposes the liveness entry.
 //!
-//! A member whose port is closed is suspected at once, and has less time to answer the round
-//! (`closed_ports`).
-//!
 //! The silence of a member starts when the leader sent the last message that the member has
 //! answered, not when the reply arrived. So the leader never underestimates it.
 //!
@@ -64,7 +61,6 @@
 //! election. If this node was suspended before the election, both count from the election.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use crate::raft::Raft;
 use crate::raft::event::Recipient;
@@ -78,7 +74,6 @@ use crate::types::liveness::{
 use crate::types::log_entry::Payload;
 use crate::types::membership::{Member, Membership};
 
-use super::closed_ports::short_wait_us;
 use super::context::{Context, Memberships};
 use super::diagnostics::trace::{TraceEvent, TraceLevel};
 use super::wire::message::Message;
@@ -90,6 +85,9 @@ const MIN_PROBE_INTERVAL_US: u64 = 1_000;
 const PROBES_PER_HEARTBEAT: u64 = 6;
 /// Time for which an overdue member is probed, in microseconds.
 const PROBED_FOR_US: u64 = 1_000_000;
+/// Silence after which a node without a majority suspects a member that has answered since, in
+/// microseconds. Such a node challenges each member about once a second.
+const OUTAGE_SILENCE_US: u64 = 3_000_000;
 /// Interval at which a member repeats its tags, in microseconds.
 const TAGS_INTERVAL_US: u64 = 100_000;
 
@@ -203,16 +201,12 @@ impl Detector {
         }
     }
 
-    /// Returns a function that returns the period in which this node suspects a member, because the
-    /// member is overdue. The period is valid until this node receives the next message. A leader
-    /// can suspect any member, and other nodes only the leader. A node that has lost contact with
-    /// the majority suspects no member.
-    pub fn suspicions(&self, cx: &Context, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
-        let contact_lost_at = cx
-            .raft
-            .quorum_at(now)
-            .zip(cx.config.failure_timeout_us)
-            .map(|(at, timeout_us)| at.plus(timeout_us + 1));
+    /// Returns a function that returns from when on this node suspects a member for its silence. The
+    /// time is valid until this node receives the next message. A leader can suspect any member, and
+    /// other nodes only the leader, until they lose contact with the majority.
+    pub fn suspicions(&self, cx: &Context, now: Time) -> impl Fn(NodeId) -> Option<Time> {
+        let quorum_at = cx.raft.quorum_at(now).unwrap_or_default().max(cx.peers.started_at());
+        let contact_lost_at = cx.config.failure_timeout_us.map(|it| quorum_at.plus(it + 1));
         let overdue_after_us = overdue_after_us(expected_heartbeat_us(cx));
         move |node_id| {
             let silent_since = match cx.raft.leader_state().zip(self.leading.as_ref()) {
@@ -222,7 +216,12 @@ impl Detector {
                 None if cx.raft.leader() == Some(node_id) => cx.raft.timers().leader_heard_at,
                 None => None,
             };
-            Some(silent_since?.plus(overdue_after_us + 1)..contact_lost_at?)
+            let contact_lost_at = contact_lost_at.filter(|_| node_id != cx.raft.me().node_id)?;
+            let in_outage = match cx.heard_at(node_id) {
+                Some(at) if at >= contact_lost_at => at.plus(OUTAGE_SILENCE_US),
+                _ => contact_lost_at,
+            };
+            Some(silent_since.map_or(in_outage, |at| at.plus(overdue_after_us + 1)))
         }
     }
 }
@@ -287,13 +286,6 @@ impl Detector {
         }
     }
 
-    /// Lets the next tick assess the members.
-    pub fn assess_now(&mut self, now: Time) {
-        if let Some(detector) = self.leading.as_mut().filter(|it| it.timeout_us.is_some()) {
-            detector.assess_at = detector.assess_at.min(now);
-        }
-    }
-
     /// Records that the leader has handled its timeouts.
     pub fn on_leader_ticked(&mut self) {
         self.is_tick_due = self.leading.is_some();
@@ -310,8 +302,7 @@ impl Detector {
     }
 
     /// Assesses the members if this is due. Proposes nothing while the leader transfers its role.
-    /// `ended` has the instances whose ports are closed.
-    pub fn tick(&mut self, cx: &mut Context, ended: &[NodeInstance], now: Time) {
+    pub fn tick(&mut self, cx: &mut Context, now: Time) {
         let (Some(leader), Some(members)) =
             (cx.raft.leader_state(), Memberships::of(&cx.raft).current())
         else {
@@ -329,7 +320,6 @@ impl Detector {
                 node_id,
                 boot_id: verified.map(|instance| instance.boot_id),
                 is_voter: member.is_voter(),
-                has_ended: verified.is_some_and(|instance| ended.contains(&instance)),
                 contact: contact(leader, node_id),
                 agreed: self.liveness.table.get(&member.name),
                 up_since: self.liveness.up_since(&member.name),
@@ -438,7 +428,8 @@ pub fn announce_stop(cx: &mut Context) -> bool {
 pub fn expected_heartbeat_us(cx: &Context) -> u64 {
     let leader = cx.raft.leader().and_then(|leader| cx.peers.by_node_id(leader));
     let limit_us = cx.config.raft.election_timeout_us.0 / 2;
-    let of_leader_us = leader.map_or(0, |leader| leader.profile.heartbeat_us.min(limit_us));
+    let of_leader_us =
+        leader.map_or(0, |leader| leader.profile.settings.heartbeat_us.min(limit_us));
     of_leader_us.max(cx.config.raft.heartbeat_us)
 }
 
@@ -541,8 +532,6 @@ struct MemberView<'a> {
     /// The boot id of its verified instance.
     pub boot_id: Option<BootId>,
     pub is_voter: bool,
-    /// Whether the port of its verified instance is closed.
-    pub has_ended: bool,
     /// Its last reply.
     pub contact: Contact,
     /// The agreed liveness of the member with this name. If the member was replaced and the
@@ -701,12 +690,7 @@ impl FailureDetector {
             view.may_propose || assessment.entries.is_empty(),
             "proposes too early: {assessment:?}"
         );
-        let is_for_silence =
-            |it: &MemberView<'_>| !it.has_ended && assessment.suspected.contains(&it.node_id);
-        assert!(
-            !is_suspended || !view.members.iter().any(is_for_silence),
-            "suspects while suspended"
-        );
+        assert!(!is_suspended || assessment.suspected.is_empty(), "suspects while suspended");
         self.awaiting_quorum = assessment.awaits_quorum;
         self.schedule_probes(&mut assessment, &mut next, now);
         self.assess_at = next.max(now.plus(1));
@@ -800,10 +784,10 @@ impl AssessmentInput<'_> {
         health: &mut MemberHealth,
         assessment: &mut Assessment,
     ) -> Option<Time> {
-        let MemberView { node_id, agreed, contact, has_ended, .. } = *member;
+        let MemberView { node_id, agreed, contact, .. } = *member;
         let silence_us = self.now.since(health.silent_since(contact));
         let has_answered = contact.seq > health.booted_at_seq && health.boot_id != BootId(0);
-        health.steady_since = match has_answered && !has_ended && silence_us < self.timeout_us {
+        health.steady_since = match has_answered && silence_us < self.timeout_us {
             true => health.steady_since.or(Some(self.now)),
             false => None,
         };
@@ -850,9 +834,7 @@ impl AssessmentInput<'_> {
             Some(self.now.plus(self.overdue_after_us - silence_us))
         };
         let is_silent = silence_us >= self.timeout_us && is_behind && !self.is_suspended;
-        if !(is_silent || has_ended) || !may_propose {
-            // A reply may commit the first entry of this leader.
-            assessment.awaits_quorum |= has_ended && health.proposed.is_none();
+        if !is_silent || !may_propose {
             health.confirming_round = None;
             return next_at;
         }
@@ -863,8 +845,7 @@ impl AssessmentInput<'_> {
             }
             Some((seq, at)) => {
                 assessment.awaits_quorum = true;
-                let grace_us = if has_ended { short_wait_us(self.grace_us) } else { self.grace_us };
-                let grace_ends_at = at.plus(grace_us);
+                let grace_ends_at = at.plus(self.grace_us);
                 if self.now < grace_ends_at {
                     return Some(grace_ends_at);
                 }
@@ -897,7 +878,6 @@ mod tests {
             node_id: NodeId(2),
             boot_id: Some(BootId(5)),
             is_voter,
-            has_ended: false,
             contact: Contact { seq: 1, at: Time(0) },
             agreed: None,
             up_since: None,
@@ -945,7 +925,6 @@ mod tests {
                     node_id: instance.node_id,
                     boot_id: Some(instance.boot_id),
                     is_voter: true,
-                    has_ended: false,
                     contact: Contact { seq: seq.min(1), at: Time(0) },
                     agreed: None,
                     up_since: None,

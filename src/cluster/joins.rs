@@ -178,7 +178,7 @@ fn refusal(
         _ if is_too_old => JoinRefusal::OldVersion,
         _ if has_name.is_some_and(stays) => JoinRefusal::NameTaken,
         _ if has_address.is_some_and(stays) => JoinRefusal::AddressTaken,
-        _ if has_name.or(has_address).is_none() && members.members.len() >= MAX_MEMBERS => {
+        _ if members.members.len() >= MAX_MEMBERS && members.members.iter().all(stays) => {
             JoinRefusal::Full
         }
         _ => return None,
@@ -231,8 +231,14 @@ impl Joins {
     }
 
     /// Returns the next membership, or `None` if nothing changes. It adds a batch of workers. It
-    /// removes each worker that has been down for too long, or whose address another node now uses.
-    pub fn next_membership(&mut self, cx: &Context, now: Time) -> Option<Membership> {
+    /// removes each worker that has been down for too long, or whose address another node now uses. In a
+    /// full cluster, a new worker replaces the one that has been down longest.
+    pub fn next_membership(
+        &mut self,
+        cx: &Context,
+        liveness: &LivenessTable,
+        now: Time,
+    ) -> Option<Membership> {
         let members = cx.members()?;
         let applicants = cx.peers.applicants(members, now);
         let limit = if cx.config.accepts_joins && self.batch.is_empty() { MAX_BATCH } else { 0 };
@@ -257,6 +263,15 @@ impl Joins {
         let mut next = members.clone();
         next.members.retain(|member| !has_gone(member));
         for worker in applicants {
+            if next.members.len() >= MAX_MEMBERS && next.named(&worker.name).is_none() {
+                let is_down =
+                    |it: &Member| it.node_id.is_some_and(|id| self.down_since.contains_key(&id));
+                let down = next.members.iter().enumerate().filter(|(_, it)| is_down(it));
+                let oldest = down.min_by_key(|(_, it)| liveness.get(&it.name).map(|it| it.index));
+                if let Some((position, _)) = oldest {
+                    next.members.remove(position);
+                }
+            }
             let is_free = next.members.iter().all(|it| it.address != worker.address);
             next = next.with(worker).filter(|_| is_free).unwrap_or(next);
         }

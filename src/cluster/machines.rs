@@ -39,7 +39,8 @@ impl<'a> Machines<'a> {
 
     /// Returns whether only one of this node and the peer has a state machine.
     pub fn differs(self, node_id: NodeId) -> bool {
-        let theirs = self.peers.by_node_id(node_id).and_then(|peer| peer.profile.has_machine);
+        let theirs =
+            self.peers.by_node_id(node_id).and_then(|peer| peer.profile.settings.has_machine);
         theirs.is_some_and(|theirs| theirs != self.config.has_machine)
     }
 

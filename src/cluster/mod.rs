@@ -84,8 +84,8 @@ use crate::types::rng::{Generators, Seed};
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use self::bootstrap::{
-    Bootstrap, Join, confirm_majority, join_cluster, on_bootstrapped, send_bootstrap_record,
-    send_bootstrap_record_to_all,
+    Bootstrap, Join, confirm_majority, join_cluster, on_bootstrapped, on_datagram_of,
+    send_bootstrap_record, send_bootstrap_record_to_all,
 };
 use self::closed_ports::{ClosedPorts, short_wait_us};
 use self::context::Context;
@@ -242,7 +242,7 @@ impl Cluster {
             return Time(u64::MAX);
         }
         let report_at = match cx.raft.hard_state().cluster {
-            None => Some(self.bootstrap.deadline()),
+            None => Some(self.bootstrap.deadline(cx)),
             Some(_) => self.diagnostics.deadline(),
         };
         let deadlines = [
@@ -339,6 +339,14 @@ impl Cluster {
         let is_accepted = self.cx.failure.is_none() && self.cx.raft.read(id);
         self.process_events(now);
         is_accepted
+    }
+
+    /// Allows the bootstrap until this time. Has no effect if this node belongs to a cluster.
+    pub fn request_bootstrap(&mut self, until: Time, now: Time) {
+        if self.cx.failure.is_none() && self.cx.raft.hard_state().cluster.is_none() {
+            self.cx.bootstrap_requested_until = self.cx.bootstrap_requested_until.max(Some(until));
+            self.try_bootstrap(now);
+        }
     }
 
     /// Requests a change on behalf of a client of this node.
@@ -447,6 +455,11 @@ impl Cluster {
         self.cx.raft.environment_mut().caught_up_at = self.cx.peers.caught_up_at();
     }
 
+    /// Records that this uninitialized node has received a datagram with this cluster id.
+    pub fn datagram_of(&mut self, cluster: ClusterId, now: Time) {
+        on_datagram_of(&mut self.cx, cluster, now);
+    }
+
     /// Records that a recent datagram to this instance has met a closed port at this address.
     pub fn port_closed(&mut self, address: SocketAddr, instance: NodeInstance, now: Time) {
         self.process_events(now);
@@ -454,7 +467,6 @@ impl Cluster {
         if cx.failure.is_some() || !self.closed_ports.on_hint(cx, (address, instance), now) {
             return;
         }
-        self.detector.assess_now(now);
         if cx.raft.leader() == Some(instance.node_id) && cx.raft.may_campaign() {
             cx.raft.abandon_leader(short_wait_us(cx.config.raft.heartbeat_us), now);
             self.process_events(now);
@@ -706,7 +718,7 @@ impl Cluster {
                 break;
             }
             self.drive_handover(now);
-            self.detector.tick(&mut self.cx, &self.closed_ports.ended(), now);
+            self.detector.tick(&mut self.cx, now);
         }
         self.is_processing_events = false;
     }
@@ -796,7 +808,7 @@ impl Cluster {
         let cx = &mut self.cx;
         self.joins.watch_workers(cx, &self.detector.liveness().table, now);
         if self.members.may_change_workers(cx)
-            && let Some(next) = self.joins.next_membership(cx, now)
+            && let Some(next) = self.joins.next_membership(cx, &self.detector.liveness().table, now)
         {
             self.members.append_members(cx, next);
         }

@@ -1,7 +1,5 @@
 //! The functions that read the state of [`Cluster`].
 
-use std::ops::Range;
-
 use ::core::net::SocketAddr;
 
 use crate::raft::write_tracker::WriteRequest;
@@ -215,9 +213,10 @@ impl Cluster {
         self.fencing_token().map_or(Time(0), expiry)
     }
 
-    /// Returns a function that returns the period in which this node suspects a member.
-    pub fn suspicions(&self, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
-        self.detector.suspicions(&self.cx, now)
+    /// Returns a function that returns from when on this node suspects a member.
+    pub fn suspicions(&self, now: Time) -> impl Fn(NodeId) -> Option<Time> {
+        let silence = self.detector.suspicions(&self.cx, now);
+        move |node_id| silence(node_id).into_iter().chain(self.closed_ports.hint_at(node_id)).min()
     }
 
     /// Returns the heartbeat interval of the leader, or the own one if that is longer, in

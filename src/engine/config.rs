@@ -15,6 +15,9 @@ use super::requests::COMPARISON_DELAY_US;
 
 /// Size of the parts in which a received snapshot is stored, in bytes.
 pub(super) const SNAPSHOT_PART_BYTES: usize = 1 << 20;
+/// `ClusterConfig::listen_us` without the heartbeat interval. By default, voters that have lost their
+/// leader start an election within this time.
+const LISTEN_US: u64 = 300_000;
 
 /// The settings of an engine.
 pub(crate) struct EngineConfig {
@@ -80,6 +83,13 @@ impl EngineConfig {
                 sees_closed_ports: false,
                 bootstrap_by_majority: settings.bootstrap_by_majority,
                 may_bootstrap: settings.may_bootstrap,
+                awaits_bootstrap_request: config.awaits_bootstrap_request(),
+                listen_us: if config.has_new_ports() {
+                    0
+                } else {
+                    LISTEN_US + settings.heartbeat_us
+                },
+                is_volatile: settings.data_dir.is_none(),
                 has_machine: config.has_state_machine(),
                 machine_kind: None,
                 initial_state: None,

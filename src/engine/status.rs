@@ -1,6 +1,5 @@
 //! The status of a node as a member of its cluster. The runtime publishes and logs it.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use crate::api::status::{Liveness, MemberStatus, Role};
@@ -114,9 +113,14 @@ impl<'a> EngineStatus<'a> {
         self.cluster.disk_busy_since()
     }
 
-    /// Returns the index of the entry that has marked this node up, unless it knows of a later one.
-    pub(crate) fn fencing_token(self) -> Option<Index> {
-        self.cluster.fencing_token()
+    /// Returns the token of the entry that has marked this node up, unless it knows of a later one.
+    pub(crate) fn fencing_token(self) -> Option<u64> {
+        self.cluster.fencing_token().map(|index| self.liveness(true, index).token)
+    }
+
+    pub(crate) fn liveness(self, up: bool, index: Index) -> Liveness {
+        let base = self.cluster.members().map_or(0, |members| members.token_base);
+        Liveness::new(up, index.0).with_token_base(base)
     }
 
     /// Returns a time at which the fencing token was still valid.
@@ -229,7 +233,7 @@ impl<'a> EngineStatus<'a> {
                     .cluster
                     .liveness()
                     .get(&member.name)
-                    .map(|liveness| Liveness::new(liveness.up, liveness.index.0)),
+                    .map(|liveness| self.liveness(liveness.up, liveness.index)),
                 tags: self.cluster.liveness().tags(&member.name).clone(),
                 heard_ago: None,
                 suspected: false,
@@ -246,7 +250,7 @@ impl<'a> EngineStatus<'a> {
         for member in members {
             while agreed.next_if(|(name, _)| **name < member.name).is_some() {}
             let found = agreed.next_if(|(name, _)| **name == member.name);
-            let liveness = found.map(|(_, it)| Liveness::new(it.up, it.index.0));
+            let liveness = found.map(|(_, it)| self.liveness(it.up, it.index));
             if std::mem::replace(&mut member.liveness, liveness) != liveness
                 || member.tags.is_empty()
             {
@@ -260,8 +264,8 @@ impl<'a> EngineStatus<'a> {
         self.cluster.heard_at(node_id)
     }
 
-    /// Returns a function that returns the period in which this node suspects a member.
-    pub(crate) fn suspicions(self, now: Time) -> impl Fn(NodeId) -> Option<Range<Time>> {
+    /// Returns a function that returns from when on this node suspects a member.
+    pub(crate) fn suspicions(self, now: Time) -> impl Fn(NodeId) -> Option<Time> {
         self.cluster.suspicions(now)
     }
 

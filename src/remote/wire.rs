@@ -124,6 +124,7 @@ kinds! {
         Compare = 10,
         Watch = 11,
         Cancel = 12,
+        Bootstrap = 13,
     }
 }
 
@@ -320,6 +321,7 @@ pub(super) fn put_call(call: &Call, number: Option<CommandNumber>, out: &mut Vec
             }
         },
         RequestKind::Compare => start(CallKind::Compare, false),
+        RequestKind::Read { query: StateQuery::Bootstrap, .. } => start(CallKind::Bootstrap, false),
         RequestKind::Read { query: StateQuery::Watch(json), .. } => {
             start(CallKind::Watch, false);
             put_bytes(json, out);
@@ -389,6 +391,7 @@ fn take_request(kind: CallKind, from: &mut Reader<'_>) -> Result<Request, Decode
         CallKind::Remove => Request::remove_member(take_name(from)?),
         CallKind::Transfer => Request::transfer_leadership(take_name(from)?),
         CallKind::Compare => Request::compare_states(),
+        CallKind::Bootstrap => Request::bootstrap(),
         _ => return Err(DecodeError::Kind),
     };
     request.timeout_us = Some(timeout_us);

@@ -54,6 +54,8 @@ pub(crate) struct MachineHost {
     is_foreign: bool,
     /// Why the state machine cannot apply further entries.
     failure: Option<String>,
+    /// `Membership::token_base` at the last applied entry.
+    token_base: u64,
     commit_hooks: Vec<CommitHook>,
     /// The callback that is currently running, if any.
     monitor: Arc<CallbackMonitor>,
@@ -81,6 +83,7 @@ impl MachineHost {
             is_foreign: false,
             machine,
             failure: None,
+            token_base: 0,
             commit_hooks,
             monitor: Arc::default(),
             codec_failures: 0,
@@ -226,14 +229,18 @@ impl MachineHost {
         }
     }
 
+    pub(super) fn set_token_base(&mut self, base: u64) {
+        self.token_base = base;
+    }
+
     /// Notifies the state machine that a member went up or down.
     pub(crate) fn on_liveness_change(&mut self, change: &LivenessChange) {
+        let liveness = Liveness::new(change.up, change.index.0).with_token_base(self.token_base);
         self.notify(Callback::LivenessChange, change.index, |machine| {
             if !change.tags.is_empty() {
                 machine.on_member_tags(&change.name, &change.tags);
             }
             if !change.is_only_tags {
-                let liveness = Liveness::new(change.up, change.index.0);
                 machine.on_liveness_change(&change.name, liveness.after_stop(change.follows_stop));
             }
         });

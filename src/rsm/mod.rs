@@ -317,6 +317,7 @@ impl ReplicatedState {
     pub fn set_members(&mut self, members: &Membership) {
         self.feature_level = members.versions.features;
         self.cluster_created_us = members.created_us;
+        self.machine.set_token_base(members.token_base);
     }
 
     /// Answers the query with this number from the current state. Returns `None` if it waits for a
@@ -333,6 +334,7 @@ impl ReplicatedState {
             StateQuery::Json(json) => self.machine.query(json, at),
             StateQuery::Watch(json) => self.machine.watch(number, json, at),
             StateQuery::Id(id) => Some(self.state.lookup(id)),
+            StateQuery::Bootstrap => Some(Ok(machine::reply(at, Output::Json(Value::Null)))),
             StateQuery::Function(reader) | StateQuery::Condition(reader) => {
                 self.machine.read(&**reader, at).map(Ok)
             }

@@ -128,7 +128,7 @@ impl<'a> EventLoop<'a> {
             _ => NodeId(random_nonzero()?),
         };
         let instance = NodeInstance { node_id, boot_id: BootId(random_nonzero()?) };
-        let logger = EventLogger::new(mailbox, config);
+        let mut logger = EventLogger::new(mailbox, config);
         logger.log_started(&bound_socket);
         logger.log_secrets(secrets.as_ref());
         let commit_hooks = config.commit_hooks();

@@ -24,7 +24,7 @@ use log::Level;
 
 use crate::api::config::Config;
 use crate::api::event::Event;
-use crate::api::status::Role;
+use crate::api::status::{Liveness, Role};
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceLevel, TraceRecord};
 use crate::engine::SnapshotFailure;
 use crate::engine::{DatagramCounters, Engine, EngineStatus};
@@ -65,6 +65,7 @@ pub(super) struct EventLogger<'a> {
     delayed_work: Vec<DelayedWork>,
     /// The problems in `log_refused_datagram`.
     encryption_problems: [RecurringProblem; 3],
+    has_secret: bool,
     slow_inline_jobs: RecurringProblem,
     /// By destination and error code.
     failed_sends: RecurringProblems<(SocketAddr, Option<i32>)>,
@@ -123,6 +124,7 @@ impl<'a> EventLogger<'a> {
             receive_failed: false,
             delayed_work: Vec::new(),
             encryption_problems: Default::default(),
+            has_secret: false,
             slow_inline_jobs: RecurringProblem::default(),
             failed_sends: RecurringProblems(Vec::new()),
             failed_lookups: RecurringProblems(Vec::new()),
@@ -164,7 +166,8 @@ impl<'a> EventLogger<'a> {
     }
 
     /// Logs which secrets are used. Warns if there is none, but the cluster uses a network.
-    pub(super) fn log_secrets(&self, secrets: Option<&Keyring>) {
+    pub(super) fn log_secrets(&mut self, secrets: Option<&Keyring>) {
+        self.has_secret = secrets.is_some();
         let (level, text) = match secrets.map(crypto::fingerprints).as_deref() {
             Some([only]) => (Level::Info, format!("datagrams are encrypted with secret {only}")),
             Some([first, others @ ..]) => {
@@ -195,13 +198,20 @@ impl<'a> EventLogger<'a> {
         if !problem.record(now) {
             return;
         }
-        let description = match self.config.settings().secret {
-            Some(_) => description,
-            None => "are encrypted, but this node has no secret",
+        let description = if self.has_secret {
+            description
+        } else {
+            "are encrypted, but this node has no secret"
+        };
+        let remedy = match self.config.settings().secret {
+            None if self.has_secret => {
+                "This node has the secret of its user. Set the same secret_file on all nodes if they \
+                 run as different users, or \"secret\": false beside nodes of version 0.2"
+            }
+            _ => "Check that all nodes use the same secret_file",
         };
         let text = format!(
-            "received datagrams from {from} that {description}; they are dropped. Check that all \
-             nodes use the same secret_file"
+            "received datagrams from {from} that {description}; they are dropped. {remedy}"
         );
         self.log_text(Level::Warn, &text);
     }
@@ -371,7 +381,7 @@ impl<'a> EventLogger<'a> {
                 TraceEvent::Liveness(change) => {
                     // The member may be new.
                     self.on_members(engine.status(), change.index);
-                    self.on_liveness_change(change);
+                    self.on_liveness_change(engine.status(), change);
                 }
                 _ => {}
             }
@@ -419,15 +429,15 @@ impl<'a> EventLogger<'a> {
         self.config.emit(&Event::Snapshot { node, index, received });
     }
 
-    fn on_liveness_change(&self, change: &LivenessChange) {
-        let (node, member, index) =
-            (self.mailbox.name.clone(), change.name.clone(), change.index.0);
+    fn on_liveness_change(&self, status: EngineStatus<'_>, change: &LivenessChange) {
+        let (node, member) = (self.mailbox.name.clone(), change.name.clone());
+        let Liveness { index, token, .. } = status.liveness(change.up, change.index);
         self.config.emit(&match change.up {
             true if change.is_only_tags => {
                 Event::MemberTags { node, member, tags: change.tags.clone() }
             }
-            true => Event::MemberUp { node, member, index, tags: change.tags.clone() },
-            false => Event::MemberDown { node, member, index },
+            true => Event::MemberUp { node, member, index, token, tags: change.tags.clone() },
+            false => Event::MemberDown { node, member, index, token },
         });
     }
 

@@ -12,13 +12,15 @@ use crate::cluster::summarize_lost_log;
 use crate::cluster::wire::message::LogSummary;
 use crate::raft::PersistedState;
 use crate::storage::detach::{self, Restore};
-use crate::storage::{self, OsFiles, StorageError, Wal};
+use crate::storage::{self, OsFiles, StorageError, Wal, cluster_name};
 use crate::threads::program_log::{self, Fields};
 use crate::types::ids::NodeId;
 use crate::types::membership::Membership;
 use crate::types::membership::versions::FEATURE_LEVEL;
 
 use super::os_random::random_nonzero;
+
+const GIT_IGNORE: &str = ".gitignore";
 
 /// Opens the log of node `name`. Returns `None` if the node keeps its log in memory.
 pub(super) fn open(
@@ -70,8 +72,17 @@ fn open_dir(
         program_log::write(Level::Info, name, text, Fields::default());
     }
     let new_node_id = NodeId(random_nonzero()?);
-    let (wal, recovered) =
-        Wal::open(files, name, new_node_id, |saved| check_members(saved, settings, name, dir))?;
+    let own_cluster = settings.cluster_name.as_deref();
+    let (wal, recovered) = Wal::open(files.clone(), name, new_node_id, |saved| {
+        saved.hard.cluster.map_or(Ok(()), |_| cluster_name::check(&files, own_cluster))?;
+        check_members(saved, settings, name, dir)
+    })?;
+    cluster_name::store(&files, own_cluster)?;
+    // The default directory is next to the config, which is often in a repository. The node needs
+    // no such file, so an error is ignored.
+    if !dir.join(GIT_IGNORE).exists() {
+        let _ = storage::fs::write_new(&files, GIT_IGNORE, 2, b"*\n");
+    }
     for path in &recovered.temporary_files {
         let text = format_args!("removed the temporary file {path}");
         program_log::write(Level::Info, name, text, Fields::default());

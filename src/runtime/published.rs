@@ -1,7 +1,6 @@
 //! The status that the thread of a node publishes, and that all other threads read.
 
 use std::mem;
-use std::ops::Range;
 use std::time::Duration;
 
 use crate::api::entry::Entry;
@@ -45,8 +44,8 @@ pub(crate) struct Contact {
     pub(crate) is_own: bool,
     /// Time of the last message from the member.
     pub(crate) heard_at: Option<Moment>,
-    /// The period in which the member is suspected, unless the status changes before.
-    pub(crate) suspicion: Option<Range<Moment>>,
+    /// From when on the member is suspected, unless the status changes before.
+    pub(crate) suspected_at: Option<Moment>,
 }
 
 impl Published {
@@ -100,8 +99,7 @@ impl Published {
         status.details.machine_busy_for = age(moments.machine_busy_at);
         for (member, contact) in status.members.iter_mut().zip(&moments.contacts) {
             member.heard_ago = contact.is_own.then_some(Duration::ZERO).or(age(contact.heard_at));
-            member.suspected =
-                is_running && contact.suspicion.as_ref().is_some_and(|it| it.contains(&now));
+            member.suspected = is_running && contact.suspected_at.is_some_and(|at| at <= now);
         }
         if is_running {
             status.commit_stalled_for = age(moments.commit_stalled_at);

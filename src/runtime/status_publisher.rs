@@ -121,8 +121,7 @@ impl<'a> StatusPublisher<'a> {
             status.members = view.members().collect();
         }
         self.members_version = members_version;
-        status.fencing_token =
-            view.fencing_token().filter(|_| !engine.has_resigned()).map(|index| index.0);
+        status.fencing_token = view.fencing_token().filter(|_| !engine.has_resigned());
         let expires_at =
             (!view.leads_alone()).then(|| view.token_expires_at(freshness.fresh_at, now));
         moments.token_expires_at = expires_at.map(moment);
@@ -192,7 +191,7 @@ fn publish_contacts(
         contacts.push(Contact {
             is_own: node_id == own_id,
             heard_at: view.heard_at(node_id).map(&moment),
-            suspicion: suspicions(node_id).map(|period| moment(period.start)..moment(period.end)),
+            suspected_at: suspicions(node_id).map(&moment),
         });
         let replication = view.replication(node_id);
         member.lag_entries = replication.lag_entries;

@@ -40,11 +40,11 @@ pub(super) fn mailbox() -> Arc<Mailbox> {
 
 /// Returns the config, the poll and the mailbox of "a", the only node of a cluster.
 pub(crate) fn single_node() -> (Config, Poll, Arc<Mailbox>) {
-    let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let poll = Poll::new().unwrap();
     let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
-    let config = Config::new([("a", free)]).unwrap().with(serde_json::json!({"data_dir": false}));
-    (config.unwrap(), poll, Arc::new(Mailbox::new("a", waker, None)))
+    let config = Config::local(["a"]).unwrap();
+    config.release_port("a");
+    (config, poll, Arc::new(Mailbox::new("a", waker, None)))
 }
 
 /// Returns a snapshot at entry 50 of a cluster with the voters "a" and "b".

@@ -375,7 +375,8 @@ impl DatagramSocket {
                     .for_each(|datagram| process(datagram, &meta.addr)),
             }
         }
-        Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS)
+        // An error of the network can end the system call before the last datagram.
+        Ok(filled == RECEIVE_BUFFERS || !FILLS_ALL_BUFFERS || self.keeps_errors)
     }
 }
 
@@ -653,6 +654,21 @@ mod tests {
             assert!(!a.socket.take_errors(|to, quote| closed.push((to, quote.to_vec()))));
             assert_eq!(closed, [(gone, b"nobody".to_vec()), (gone, b"nobody".to_vec())]);
         }
+    }
+
+    /// An error that arrives during `recvmmsg` ends it, although more datagrams wait.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_socket_that_keeps_errors_is_empty_only_after_a_call_without_datagrams() {
+        let [mut a, mut b] = [bind(any_port()).unwrap(), bind(any_port()).unwrap()];
+        b.socket.keep_errors();
+        assert!(send(&mut a, b.address, &[b"one".to_vec()]).is_empty());
+        let (mut count, mut has_more) = (0, false);
+        while count == 0 {
+            has_more = b.socket.receive(|_, _| count += 1).unwrap();
+        }
+        assert!(has_more);
+        assert!(!b.socket.receive(|_, _| count += 1).unwrap());
     }
 
     #[test]

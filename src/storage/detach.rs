@@ -23,7 +23,7 @@ use std::{io, slice};
 use crate::api::error::Error;
 use crate::raft::log::Log;
 use crate::raft::{HardState, PersistedState};
-use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
+use crate::storage::{self, FileSystem, SnapshotWriter, Wal, legacy};
 use crate::types::encoding::snapshot::{self, SnapshotDraft};
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
 use crate::types::internal_entry::InternalEntry;
@@ -52,8 +52,8 @@ pub(crate) fn detach(
     address: Option<&NodeAddress>,
     ids: [u64; 2],
 ) -> Option<PersistedState> {
-    let (cluster, node_id) = (ClusterId(ids[0]), NodeId(ids[1]));
     let old_members = state.members()?.1.clone();
+    let (cluster, node_id) = (old_members.cluster.restored(ids[0]), NodeId(ids[1]));
     let old_member = old_members.member(state.node_id).or(old_members.members.first())?;
     let address = address.unwrap_or(&old_member.address).clone();
     let member =
@@ -110,6 +110,9 @@ pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
         append(InternalEntry::Members(Box::new(members.clone())));
     }
     assert!(!members.versions.is_outdated(), "a restore with {:?}", members.versions);
+    if legacy::has_token_base(members.versions.features) {
+        members.token_base = members.token_base.max(restore.unix_time_us);
+    }
     append(InternalEntry::Members(Box::new(members.created_at(restore.unix_time_us))));
     append(InternalEntry::Restored(restore.unix_time_us));
 }
@@ -166,9 +169,10 @@ fn replacements(old: &Membership, cluster: ClusterId, new: &Member) -> Vec<Membe
     while others.pop().is_some() {
         steps.push([&others[..], slice::from_ref(new)].concat());
     }
-    // The versions stay the same, because state machines depend on them.
+    // State machines depend on the versions and the tokens, so these stay the same.
+    let Membership { versions, token_base, .. } = *old;
     let membership =
-        |members| Membership { versions: old.versions, ..Membership::new(cluster, members) };
+        |members| Membership { versions, token_base, ..Membership::new(cluster, members) };
     steps.into_iter().map(membership).collect()
 }
 

@@ -8,6 +8,7 @@ use std::io;
 use crate::types::snapshot_data::ReadAt;
 
 use super::error::{IoContext, StorageError};
+use super::file_names;
 
 /// Read access to the directory of a node.
 pub(crate) trait ReadFiles {
@@ -74,6 +75,21 @@ pub(crate) fn write_new<F: FileSystem>(
     files.write_at(&file, 0, bytes)?;
     files.sync(&file)?;
     Ok(file)
+}
+
+/// Creates or replaces a file atomically and durably.
+pub(super) fn replace<F: FileSystem>(
+    files: &F,
+    name: &str,
+    bytes: &[u8],
+) -> Result<(), StorageError> {
+    let temporary = file_names::temporary(name);
+    let doing = || format!("write {}", files.describe(name));
+    write_new(files, &temporary, bytes.len() as u64, bytes)
+        .map(drop)
+        .and_then(|()| files.rename(&temporary, name))
+        .retryable(doing)?;
+    files.sync_dir().doing(doing)
 }
 
 /// Frees the space of a finished file after the position `end`. Errors are ignored, because they

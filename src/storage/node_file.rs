@@ -3,9 +3,9 @@
 
 use super::error::{IoContext, StorageError};
 use super::file_error::head_error;
-use super::file_names::{self, CONTRADICTED_NODE_FILE, NODE_FILE};
+use super::file_names::{CONTRADICTED_NODE_FILE, NODE_FILE};
 use super::format::Manifest;
-use super::fs::{FileSystem, ReadFiles, read_whole, write_new};
+use super::fs::{FileSystem, ReadFiles, read_whole, replace};
 
 /// The first part of the remedy after a contradiction.
 const START_EMPTY: &str = "keep this directory, and start the node with an empty one: it rejoins \
@@ -13,14 +13,7 @@ const START_EMPTY: &str = "keep this directory, and start the node with an empty
 
 /// Replaces the file atomically and durably.
 pub(super) fn write<F: FileSystem>(files: &F, manifest: &Manifest) -> Result<(), StorageError> {
-    let temporary = file_names::temporary(NODE_FILE);
-    let bytes = manifest.encode();
-    let doing = || format!("write {}", files.describe(NODE_FILE));
-    write_new(files, &temporary, bytes.len() as u64, &bytes)
-        .map(drop)
-        .and_then(|()| files.rename(&temporary, NODE_FILE))
-        .retryable(doing)?;
-    files.sync_dir().doing(doing)
+    replace(files, NODE_FILE, &manifest.encode())
 }
 
 /// Renames the file, so that the node does not start again. Used if the contradiction cannot be

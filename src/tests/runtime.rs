@@ -69,6 +69,7 @@ fn a_node_without_a_disk_records_the_log_that_it_gives_up() {
             "b": {"ip": "127.0.0.1", "port": b},
         },
         "data_dir": false,
+        "secret": false,
     }))
     .unwrap();
     let leader = RaftNode::new(&config, "b").unwrap();

@@ -32,7 +32,8 @@ number!(
     BootId
 );
 number!(
-    /// A random number that identifies a cluster, drawn at its bootstrap. Never 0.
+    /// A random number that identifies a cluster, drawn at its bootstrap. Never 0. A restore keeps
+    /// the highest 24 bits, and increments the next 8, so that clients recognize the new cluster.
     ClusterId
 );
 number!(
@@ -91,6 +92,22 @@ impl fmt::Display for Index {
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
+    }
+}
+
+impl ClusterId {
+    /// Returns the id of a cluster that is restored from this one.
+    pub fn restored(self, random: u64) -> ClusterId {
+        let [a, b, c, generation, ..] = self.0.to_be_bytes();
+        let upper = u32::from_be_bytes([a, b, c, generation.wrapping_add(1)]);
+        ClusterId(u64::from(upper) << 32 | u64::from((random as u32).max(1)))
+    }
+
+    /// Returns whether this cluster goes back to the same bootstrap as the other one, and is not older.
+    /// This includes a second restore of the same backup.
+    pub fn continues(self, other: ClusterId) -> bool {
+        let [own, other] = [self, other].map(|id| id.0.to_be_bytes());
+        own[..3] == other[..3] && own[3].wrapping_sub(other[3]) < 128
     }
 }
 

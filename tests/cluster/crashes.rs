@@ -21,20 +21,18 @@ fn sees_down(cluster: &Cluster, at: usize, member: usize) -> bool {
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "host test: real time"]
-fn a_crash_is_noticed_without_a_timeout_and_a_lost_link_is_not() {
+fn a_crashed_leader_is_replaced_without_a_timeout_and_no_crash_shortens_a_verdict() {
     let keys = json!({"failure_timeout_ms": 60_000, "election_timeout_ms": [8_000, 9_000]});
-    let cluster = ClusterBuilder::voters(3).learners(2).keys(keys).start();
+    let cluster = ClusterBuilder::voters(3).learners(1).keys(keys).start();
     let faults = cluster.configs[0].faults();
     all_up(&cluster);
     let (leader, start) = (cluster.wait_leader(), Instant::now());
     let other = (leader + 1) % 3;
-    faults.isolate("node3").unwrap();
-    faults.crash("node4").unwrap();
-    until("the verdict on the learner", || sees_down(&cluster, other, 4));
+    faults.crash("node3").unwrap();
     faults.crash(&cluster.names[leader]).unwrap();
-    until("the verdict on the leader", || sees_down(&cluster, other, leader));
+    ask(cluster.node(other), json!("with a new leader"));
     assert!(start.elapsed() < Duration::from_secs(8), "an election timeout has passed");
-    assert!(!sees_down(&cluster, other, 3));
+    assert!(!sees_down(&cluster, other, 3) && !sees_down(&cluster, other, leader));
 }
 
 #[test]

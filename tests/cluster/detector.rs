@@ -119,11 +119,11 @@ fn all_nodes_report_the_same_changes_in_the_same_order() {
     }
 }
 
-/// A leader without a majority suspects no member and reports no changes. After the network is
+/// A leader without a majority only suspects members, and reports no changes. After the network is
 /// restored, it reports the changes that it missed.
 #[test]
 #[ignore = "host test: real time"]
-fn isolated_leader_suspects_nobody() {
+fn isolated_leader_marks_nobody_down() {
     let (cluster, events) = start_all(ClusterBuilder::voters(5).relay(61));
     let leader = cluster.wait_leader();
     let isolated = (leader + 1) % 5;
@@ -142,7 +142,8 @@ fn isolated_leader_suspects_nobody() {
     wait(&cluster, others.clone(), isolated, false);
     let status = cluster.status_of(leader);
     assert!(status.quorum_ago > Some(ms(200)), "{status:?}");
-    assert!(status.members.iter().all(|member| !member.suspected && member.is_up()), "{status:?}");
+    assert!(status.members.iter().all(|member| member.is_up()), "{status:?}");
+    assert!(others.iter().all(|other| status.members[*other].suspected), "{status:?}");
     collect(&events, &mut changes);
     assert_eq!(
         changes[&cluster.names[leader]].len(),

@@ -529,7 +529,10 @@ fn node_with_contradicted_entries_does_not_start_again() {
             fs::rename(&own, own.with_extension("aside")).expect("an existing folder");
         }
         cluster.restart(2);
-        cluster.wait_voter(2);
+        // The others have their logs on disk, so a log in memory gets no vote again.
+        if durable {
+            cluster.wait_voter(2);
+        }
         cluster.commit_everywhere(2, json!("after"));
     }
 }

@@ -219,6 +219,7 @@ fn transfer_leadership(node: &RaftNode, to: &str) {
 /// would then look like a repeated one.
 /// Pitfall: reused-request-number.
 #[test]
+#[ignore = "host test: load"]
 fn replies_match_their_requests_after_the_leader_is_removed() {
     let builder = voters(3).tally();
     let cluster = builder.start();

@@ -343,8 +343,9 @@ impl Scene {
             })
         };
         // The clusters of all outages run at the same time. The leaders must not change because of
-        // this load.
-        let keys = json!({"heartbeat_ms": 100, "election_timeout_ms": [1_000, 2_000]});
+        // this load. Some outages change the content of datagrams.
+        let keys =
+            json!({"heartbeat_ms": 100, "election_timeout_ms": [1_000, 2_000], "secret": false});
         let cluster = ClusterBuilder::voters(3).relay(seed).keys(keys).configure(configure).start();
         let scene = Scene { cluster, fault };
         scene.transfer_leadership("node0");
@@ -377,6 +378,7 @@ impl Scene {
         let cluster = &self.cluster;
         let node = |&index: &usize| (cluster.names[index].clone(), cluster.address_of(index));
         let config = memory_config(node_indexes.iter().map(node)).expect("valid nodes");
+        let config = config.with(json!({"secret": false})).expect("a valid key");
         config.listen_at("node2", cluster.addresses[2])
     }
 

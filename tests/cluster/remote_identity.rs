@@ -24,7 +24,7 @@ fn grown_cluster() -> Cluster {
 fn split(cluster: &mut Cluster) {
     cluster.drop_node(0);
     fs::remove_dir_all(cluster.folder(0)).unwrap();
-    cluster.restart(0);
+    cluster.restart_as_second_cluster(0);
     until("the split", || matches!(cluster.status_of(0).health(), Health::Split { .. }));
 }
 

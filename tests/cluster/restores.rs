@@ -4,15 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use kontiki::{
-    BoxError, Client, Combined, Config, Entry, Extension, Fatal, RaftNode, Replicated, Request,
-    StateMachine, export,
+    BoxError, Client, Combined, Config, Entry, Event, Extension, Fatal, Liveness, RaftNode,
+    Replicated, Request, StateMachine, export,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL};
 use crate::common::single::start_node;
-use crate::common::{Cluster, ClusterBuilder, ask};
+use crate::common::{Cluster, ClusterBuilder, ask, until};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Call {
@@ -102,6 +102,61 @@ fn all_nodes_receive_the_time_of_the_restore_before_the_first_command() {
         ask(&nodes[0], Request::add_member(&cluster.names[1], cluster.address_of(1)));
         nodes.iter().for_each(|node| assert_eq!(calls(node), expected));
     }
+}
+
+/// The tokens of all liveness changes.
+#[derive(Default, Serialize, Deserialize)]
+struct Tokens(Vec<u64>);
+
+impl Replicated for Tokens {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: (), _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
+
+    fn on_liveness_change(&mut self, _: &str, liveness: Liveness) {
+        self.0.push(liveness.token);
+    }
+}
+
+#[test]
+fn the_tokens_of_members_rise_with_each_restore() {
+    let machine = |config: Config| config.state_machine(|_| Tokens::default());
+    let mut cluster = ClusterBuilder::voters(1).durable().configure(machine).start();
+    let token_of = |cluster: &Cluster, node| {
+        let token = ask(cluster.node(node), Request::until_up()).value.as_u64().expect("a token");
+        let tokens = Client::<Tokens>::new(cluster.node(node)).query(|it| it.0.clone()).wait();
+        let tokens = tokens.expect("an answer");
+        assert!(tokens.is_sorted() && tokens.contains(&token), "{token} and {tokens:?}");
+        let status = cluster.status_of(node);
+        assert!(status.members.iter().any(|it| it.liveness.is_some_and(|it| it.token == token)));
+        token
+    };
+    for name in ["first", "second"] {
+        token_of(&cluster, 0);
+        cluster.drop_node(0);
+        let restored = restored_config(&cluster, name, *HIGHEST_LEVEL);
+        cluster.restart(0);
+        cluster.commit_all(0, 100, (0..100).map(|_| json!(null)));
+        cluster.drop_node(0);
+        cluster.restart(0);
+        let lost = token_of(&cluster, 0);
+        cluster.drop_node(0);
+        std::fs::remove_dir_all(cluster.folder(0)).expect("a directory");
+        std::fs::rename(restored.node_dir("node0").expect("on disk"), cluster.folder(0))
+            .expect("an export");
+        cluster.restart(0);
+        assert!(token_of(&cluster, 0) > lost);
+    }
+    let events = cluster.configs[0].events();
+    let added = cluster.add_voter(0);
+    let newest = token_of(&cluster, added);
+    assert!(newest > token_of(&cluster, 0));
+    until("the event", || {
+        events.try_iter().any(|it| matches!(it, Event::MemberUp { token, .. } if token == newest))
+    });
 }
 
 /// The storage of a state machine, which outlasts its node.

@@ -116,7 +116,7 @@ fn node_with_another_secret_is_ignored() {
 fn nodes_with_and_without_a_secret_ignore_each_other() {
     let bare = |cluster: &Cluster| {
         let nodes = cluster.names.iter().cloned().zip(cluster.addresses.iter().copied());
-        memory_config(nodes).expect("valid nodes")
+        memory_config(nodes).and_then(|it| it.with(json!({"secret": false}))).expect("valid nodes")
     };
     let _cluster = cluster_with_a_different_node("bare", bare);
     until("warnings on both sides", || {

@@ -49,10 +49,19 @@ fn wait_ready(cluster: &Cluster, node_indexes: impl IntoIterator<Item = usize>) 
     }
 }
 
-fn restart_empty(cluster: &mut Cluster, node_index: usize) {
+fn lose_log(cluster: &mut Cluster, node_index: usize) {
     cluster.drop_node(node_index);
     fs::remove_dir_all(cluster.folder(node_index)).expect("an existing folder");
+}
+
+fn restart_empty(cluster: &mut Cluster, node_index: usize) {
+    lose_log(cluster, node_index);
     cluster.restart(node_index);
+}
+
+fn split_off(cluster: &mut Cluster, node_index: usize) {
+    lose_log(cluster, node_index);
+    cluster.restart_as_second_cluster(node_index);
 }
 
 /// Replaces the directory of a stopped node with its export.
@@ -204,12 +213,12 @@ fn grown_cluster(prefix: &str, keys: Value) -> Cluster {
 #[test]
 fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
     for (prefix, keys) in [
-        ("grown", json!({})),
+        ("grown", json!({"secret": false})),
         ("sealedgrown", json!({ "secret": SECRET })),
         ("namedgrown", json!({ "cluster": "shop" })),
     ] {
         let mut cluster = grown_cluster(prefix, keys);
-        restart_empty(&mut cluster, 0);
+        split_off(&mut cluster, 0);
         until("the split", || split_from(&cluster, 0).is_some());
         let text = warning(&cluster, 0, "receives messages from another cluster");
         assert!(text.contains("config file") && text.contains("empty directory"), "{text}");
@@ -232,13 +241,15 @@ fn a_first_node_that_creates_a_second_cluster_is_unready_and_both_sides_warn() {
 /// The operator wants two clusters, and follows the other advice.
 #[test]
 fn a_split_is_noticed_although_the_file_has_changed() {
-    for (prefix, keys) in [("changed", json!({})), ("sealedchanged", json!({ "secret": SECRET }))] {
+    for (prefix, keys) in
+        [("changed", json!({"secret": false})), ("sealedchanged", json!({ "secret": SECRET }))]
+    {
         let mut cluster = voters(3, prefix).keys(keys).durable().start();
         let follower = (cluster.wait_leader() + 1) % 3;
         cluster.commit_everywhere(follower, json!(1));
         let nodes = json!({&cluster.names[follower]: cluster.addresses[follower].to_string()});
         set_keys(&mut cluster, follower, json!({ "nodes": nodes }));
-        restart_empty(&mut cluster, follower);
+        split_off(&mut cluster, follower);
         until_some("the split", || split_from(&cluster, follower));
     }
 }
@@ -246,7 +257,7 @@ fn a_split_is_noticed_although_the_file_has_changed() {
 #[test]
 fn a_node_is_ready_again_when_the_other_cluster_has_removed_it() {
     let mut cluster = grown_cluster("parted", json!({}));
-    restart_empty(&mut cluster, 0);
+    split_off(&mut cluster, 0);
     warning(&cluster, 0, "remove this node from its members and config files");
     until("the split", || split_from(&cluster, 0).is_some());
     ask(cluster.node(1), Request::remove_member("parted0"));

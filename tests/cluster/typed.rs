@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::common::single::{single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
-use crate::common::{ClusterBuilder, ask, ms, request_error, until};
+use crate::common::{ClusterBuilder, TIMEOUT, ask, ms, request_error, until};
 
 #[derive(Default, Serialize, Deserialize)]
 struct Counter(i64);
@@ -88,7 +88,8 @@ impl StateMachine for Shared {
 fn clients_wait_until_the_state_meets_a_condition() {
     let cluster =
         ClusterBuilder::voters(3).configure(|config| config.state_machine(|_| Counter(0))).start();
-    let clients: Vec<Client<Counter>> = cluster.all().map(Client::new).collect();
+    let clients: Vec<Client<Counter>> =
+        cluster.all().map(|node| Client::new(node).within(TIMEOUT)).collect();
     assert_eq!(clients[0].wait_until(|counter| Some(counter.0)).wait(), Ok(0));
     let reaches = |client: &Client<Counter>, sum: i64| {
         client.wait_until(move |counter| (counter.0 >= sum).then_some(counter.0))

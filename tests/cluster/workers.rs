@@ -560,7 +560,7 @@ fn a_named_cluster_whose_files_name_one_voter_reports_a_split() {
     });
     cluster.drop_node(0);
     ask(&voters[0], json!("in the first cluster"));
-    cluster.restart(0);
+    cluster.restart_as_second_cluster(0);
     until("the split", || matches!(cluster.status_of(0).health(), Health::Split { .. }));
 }
 
@@ -595,4 +595,25 @@ fn a_stopped_worker_is_named_as_the_blocker_of_a_version_and_an_old_one_fails() 
     until("version 2", || cluster.status_of(0).program_version == 2);
     let error = crate::common::request_error(&start(old, "late"), Request::until_ended());
     assert!(error.to_string().contains("this worker has program version 0"), "{error}");
+}
+
+#[test]
+#[ignore = "host test: load"]
+fn in_a_full_cluster_a_new_worker_replaces_the_one_that_has_been_down_longest() {
+    let cluster = ClusterBuilder::voters(1).keys(json!({"accept_joins": true})).start();
+    let leader = cluster.node(0);
+    let join_and_stop = |names: &[String]| {
+        let is_up = |name| member(leader, name).is_some_and(|it| it.is_up());
+        let workers =
+            Vec::from_iter(names.iter().map(|it| start_worker(&cluster, 0, it, address())));
+        until("the workers to join", || names.iter().all(|name| is_up(name)));
+        drop(workers);
+        until("the workers to stop", || !names.iter().any(|name| is_up(name)));
+    };
+    join_and_stop(&["oldest".to_string()]);
+    Vec::from_iter((0..254).map(|n| format!("worker{n}"))).chunks(20).for_each(join_and_stop);
+    assert_eq!(cluster.status_of(0).members.len(), 256);
+    join_and_stop(&["newest".to_string()]);
+    assert!(member(leader, "oldest").is_none());
+    assert_eq!(cluster.status_of(0).members.len(), 256);
 }

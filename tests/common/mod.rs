@@ -301,6 +301,7 @@ impl ClusterBuilder {
         let mut keys = json!({"nodes": nodes, "data_dir": false});
         if addresses.iter().any(|address| !address.ip().is_loopback()) {
             keys["secret"] = json!(false);
+            keys["bootstrap"] = json!("all");
         }
         let config = Config::try_from(keys).expect("valid nodes");
         let mut config = (self.configure)(config.with(self.keys.clone()).expect("valid keys"));
@@ -448,6 +449,16 @@ impl Cluster {
         let node = self.new_node(node_index);
         node.start().expect("the node starts");
         self.nodes[node_index] = Some(node);
+    }
+
+    /// Restarts a node without a log whose config names no other voter. It hears no other node until it
+    /// leads a second cluster.
+    pub fn restart_as_second_cluster(&mut self, node_index: usize) {
+        let faults = self.configs[node_index].faults().clone();
+        faults.isolate(&self.names[node_index]).expect("a known node");
+        self.restart(node_index);
+        self.wait_leader_among([node_index]);
+        faults.heal();
     }
 
     /// Returns the status of a node.

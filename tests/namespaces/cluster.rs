@@ -84,7 +84,7 @@ impl Cluster {
             }
         };
         program(); // builds it now, so that this does not delay the election
-        let mut file = json!({"data_dir": false, "secret": false});
+        let mut file = json!({"data_dir": false, "secret": false, "bootstrap": "all"});
         file.as_object_mut().expect("an object").extend(keys.as_object().expect("keys").clone());
         for number in ALL {
             file["nodes"][format!("node{number}")] = node(number);

@@ -8,6 +8,7 @@ mod common;
 mod addresses;
 #[path = "../released/0.2.0/commands.rs"]
 mod commands_bf8b7c41;
+mod empty_directories;
 mod exact_json;
 mod failures;
 mod files;

@@ -175,7 +175,7 @@ fn a_failed_node_exits_with_its_reason() {
 
 #[test]
 fn probes_follow_the_health_and_slow_clients_block_none() {
-    let (site, server) = (Site::new(&["a", "b"], json!({})), address());
+    let (site, server) = (Site::new(&["a", "b"], json!({"cluster": "shop"})), address());
     let first = site.serve(&format!("a --http {server}"));
     let codes =
         || ["/livez", "/readyz", "/rejoined"].map(|it| code_of(server, &format!("GET {it}")));
@@ -183,7 +183,8 @@ fn probes_follow_the_health_and_slow_clients_block_none() {
     until("the reason", || request(server, "GET /readyz").ends_with("waiting for b\n"));
     let second = site.serve("b");
     until("a ready node", || codes() == [200; 3]);
-    assert_contains(&request(server, "GET /metrics?a=b"), "\nkontiki_up{node=\"a\"} 1\n");
+    let labels = "{cluster=\"shop\",node=\"a\"}";
+    assert_contains(&request(server, "GET /metrics?a=b"), &format!("\nkontiki_up{labels} 1\n"));
     assert!(request(server, "HEAD /metrics").ends_with("\r\n\r\n"));
     assert_eq!(["POST /livez", "PUT /", "GET /"].map(|it| code_of(server, it)), [405, 405, 404]);
 
@@ -191,7 +192,10 @@ fn probes_follow_the_health_and_slow_clients_block_none() {
     site.run("push a\"b 1", 0);
     let jobs = "\nkontiki_queue_jobs{queue=\"a\\\"b\",state=\"waiting\"} 1\n";
     until("the job", || request(server, "GET /metrics").contains(jobs));
-    assert_contains(&request(server, "GET /metrics"), "\nkontiki_shared_bytes{node=\"a\"} 1412\n");
+    assert_contains(
+        &request(server, "GET /metrics"),
+        &format!("\nkontiki_shared_bytes{labels} 1412\n"),
+    );
     first.signal("HUP");
     let mut idle = TcpStream::connect(server).expect("the server");
     idle.set_read_timeout(Some(ms(2_500))).expect("a socket");
@@ -257,7 +261,7 @@ fn the_steps_that_init_prints_work_on_three_hosts() {
     let printed =
         run_in(here.path(), ["-c", "my: file.json", "init", "--"].iter().chain(&nodes), 0);
     let steps = Vec::from_iter(printed.lines().filter_map(|line| line.strip_prefix("    ")));
-    let [copy, starts @ .., check] = &steps[..] else { panic!("{printed}") };
+    let [copy, starts @ .., bootstrap, check] = &steps[..] else { panic!("{printed}") };
     assert_eq!(starts.len(), 3, "{printed}");
     let hosts = Vec::from_iter(starts.iter().map(|start| {
         let host = TempDir::new();
@@ -266,6 +270,7 @@ fn the_steps_that_init_prints_work_on_three_hosts() {
         let start = format!("exec {start}");
         (Node::spawn("serve", with_program("sh", host.path()).args(["-c", &start])), host)
     }));
+    finish(with_program("sh", here.path()).args(["-c", bootstrap]), 0);
     assert_contains(&finish(with_program("sh", here.path()).args(["-c", check]), 0), "survives 1");
     drop(hosts);
 }

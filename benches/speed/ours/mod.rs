@@ -61,9 +61,7 @@ impl Cluster {
         if let Some(temp_dir) = &temp_dir {
             file["data_dir"] = json!(temp_dir.path());
         }
-        if options.sealed {
-            file["secret"] = json!(SECRET);
-        }
+        file["secret"] = if options.sealed { json!(SECRET) } else { json!(false) };
         if let Some(entries) = options.snapshot_every {
             file["snapshot_every"] = json!(entries);
         }

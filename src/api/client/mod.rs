@@ -109,6 +109,8 @@ pub(crate) enum StateQuery {
     Condition(Arc<dyn StateReader>),
     /// A query as JSON that is checked after each change of its topic, until it has an answer.
     Watch(Arc<[u8]>),
+    /// Allows the bootstrap while it waits for a leader. The answer is null.
+    Bootstrap,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -326,6 +328,17 @@ impl Request {
             let query = StateQuery::Id(id);
             RequestKind::Read { query, is_local: false }
         }))
+    }
+
+    /// Creates a request to [create the cluster](crate::guide::getting_started#bootstrap-the-first-start),
+    /// like `kontiki bootstrap`. Nodes with logs on disk need it once, unless all addresses are loopback.
+    /// Any node accepts it. The reply arrives when the cluster has a leader, and its value is null.
+    ///
+    /// The request has no effect on a cluster that exists, so repeat it after an error. Send it from the
+    /// step that installs your program. If each start sent it, nodes whose volumes are missing would
+    /// create an empty cluster.
+    pub fn bootstrap() -> Request {
+        Request::from_kind(Ok(RequestKind::Read { query: StateQuery::Bootstrap, is_local: false }))
     }
 
     /// Creates a request to add the node `name` at the given address as a voter. If the node is a
@@ -649,6 +662,9 @@ impl fmt::Debug for Request {
                 ConfChange::Remove { name } => write!(f, "Request::remove_member({name:?})"),
                 ConfChange::Transfer { to } => write!(f, "Request::transfer_leadership({to:?})"),
             },
+            RequestKind::Read { query: StateQuery::Bootstrap, .. } => {
+                f.write_str("Request::bootstrap()")
+            }
             RequestKind::Compare => f.write_str("Request::compare_states()"),
             RequestKind::Until(condition) => write!(f, "{condition}"),
             RequestKind::Invalid { reason } => write!(f, "Request::invalid({reason:?})"),

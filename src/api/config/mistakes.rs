@@ -12,8 +12,19 @@ use super::settings::{SecretSource, ValidatedConfig};
 use super::values::{RawConfig, path, show};
 
 /// Returns an error if a path in `keys` is a mistake and is not in use. `settings` contains the
-/// resolved paths.
-pub(super) fn check_paths(keys: &RawConfig, settings: &ValidatedConfig) -> Result<(), Error> {
+/// resolved paths, and they start at `base_dir`.
+pub(super) fn check_paths(
+    keys: &RawConfig,
+    settings: &ValidatedConfig,
+    base_dir: &Path,
+) -> Result<(), Error> {
+    if keys.get("data_dir").is_some_and(|it| it == "false") && has_files(&base_dir.join("false")) {
+        return Err(Error::config(
+            "data_dir",
+            "\"false\" keeps the logs in memory, but a directory of this name has data",
+            "write \"./false\" to use this directory, or false without quotation marks",
+        ));
+    }
     if let Some(error) = path_mistake(keys, "data_dir")
         && !settings.data_dir.as_deref().is_some_and(has_files)
     {

@@ -52,7 +52,7 @@ use crate::threads::program_log::{self, Fields};
 use crate::types::keyring::Keyring;
 use crate::types::membership::address::NodeAddress;
 
-use self::settings::{resolve_path, resolve_secret};
+use self::settings::{resolve_links, resolve_path, resolve_secret};
 use self::state_machine_factory::StateMachineFactory;
 
 pub(crate) use self::nodes::{address_problem, directory_problem, name_problem};
@@ -67,8 +67,9 @@ pub(crate) use self::settings::{
 /// is created. Cloning is cheap.
 ///
 /// By default, nodes store their logs in the directory [`data`](Config#paths). With other addresses than
-/// loopback, they need a [secret](crate::guide::security). [`RaftNode::new`](crate::RaftNode::new) checks
-/// this, so a program can add the secret with [`with`](Config::with).
+/// loopback, they need a [secret](crate::guide::security), and a request to
+/// [bootstrap](crate::Request::bootstrap). [`RaftNode::new`](crate::RaftNode::new) checks
+/// the secret, so a program can add it with [`with`](Config::with).
 ///
 /// ```
 /// use kontiki::Config;
@@ -116,7 +117,8 @@ pub(crate) use self::settings::{
 /// # Paths
 ///
 /// A relative path in a file is relative to the directory of this file; symbolic links are not
-/// resolved. A relative path in a `serde_json::Value` ([`Config::try_from`], [`Config::with`]) is
+/// resolved. A config from a pipe or from `/dev/stdin` needs an absolute `data_dir`. A node resolves the
+/// links to its directory once, when it is created. A relative path in a `serde_json::Value` ([`Config::try_from`], [`Config::with`]) is
 /// relative to the current directory at the time of this call. Both rules also apply to the default
 /// of `data_dir`, which is `data`. Creating a config does not create a directory, and `data_dir` does
 /// not have to exist.
@@ -139,6 +141,10 @@ pub(super) struct SharedConfig {
     /// missing if the config has only addresses.
     pub(super) keys: Map<String, Value>,
     settings: ValidatedConfig,
+    /// Whether `data_dir` is relative to a file that has no directory, such as a pipe.
+    lacks_data_dir: bool,
+    /// In the config of one node: its name, and its directory without symbolic links.
+    own_dir: Option<(String, PathBuf)>,
     /// The version that the program has set. The key `program_version` can only reduce it.
     program_version: Option<u32>,
     state_machine_factory: Option<StateMachineFactory>,
@@ -150,7 +156,7 @@ pub(super) struct SharedConfig {
     event_bus: Arc<EventBus>,
     faults: FaultInjector,
     /// The sockets that reserve the ports of `Config::local`, by the name of the node.
-    reserved_ports: Arc<Mutex<BTreeMap<String, UdpSocket>>>,
+    reserved_ports: Option<Arc<Mutex<BTreeMap<String, UdpSocket>>>>,
 }
 
 /// A callback for committed entries. The arguments are the name of the node and the entry.
@@ -175,7 +181,11 @@ impl Config {
     /// ```
     pub fn load(path: impl AsRef<Path>) -> Result<Config, Error> {
         let path = path.as_ref();
-        Config::parse_file(&parse::read_file(path)?, path)
+        let mut config = Config::parse_file(&parse::read_file(path)?, path)?;
+        let data_dir = config.inner.keys.get("data_dir").and_then(Value::as_str);
+        let is_absolute = data_dir.is_some_and(|dir| Path::new(dir).is_absolute());
+        Arc::make_mut(&mut config.inner).lacks_data_dir = !is_absolute && parse::is_stream(path);
+        Ok(config)
     }
 
     /// Creates a config in which all nodes are voters and all settings have their default values.
@@ -234,8 +244,8 @@ impl Config {
     }
 
     /// Creates a config for a cluster in this process, for tests and examples. All nodes are voters
-    /// at free ports of the loopback interface. They keep their logs in memory, unless you set
-    /// [`data_dir`](Config::data_dir).
+    /// at free ports of the loopback interface, and share a random secret. They keep their logs in
+    /// memory, unless you set [`data_dir`](Config::data_dir).
     ///
     /// Each port is reserved until its node is created.
     ///
@@ -269,9 +279,14 @@ impl Config {
         let nodes = reserved.iter().map(|(name, address, _)| (name.clone(), (*address).into()));
         let mut keys = parse::node_keys(nodes)?;
         keys.insert("data_dir".to_string(), false.into());
+        let secret = secret_file::generate();
+        let secret =
+            secret.map_err(|source| Error::Io { doing: "create a secret".into(), source })?;
+        keys.insert("secret".to_string(), secret.into());
         let mut config = Config::from_full_keys(keys, current_dir())?;
         let sockets = reserved.into_iter().map(|(name, _, socket)| (name, socket));
-        Arc::make_mut(&mut config.inner).reserved_ports = Arc::new(Mutex::new(sockets.collect()));
+        Arc::make_mut(&mut config.inner).reserved_ports =
+            Some(Arc::new(Mutex::new(sockets.collect())));
         Ok(config)
     }
 
@@ -297,6 +312,8 @@ impl Config {
     pub fn data_dir(self, path: impl AsRef<Path>) -> Result<Config, Error> {
         let path = path.as_ref();
         match path.to_str() {
+            // As the value of the key, these texts are booleans.
+            Some(text @ ("false" | "true")) => self.with(json!({"data_dir": format!("./{text}")})),
             Some(text) => self.with(json!({ "data_dir": text })),
             None => Err(Error::config(
                 "data_dir",
@@ -441,8 +458,9 @@ impl Config {
             true => resolve_secret(settings.secret, current_dir())?,
             false => self.inner.settings.secret.clone(),
         };
-        mistakes::check_paths(&new_keys, &settings)?;
+        mistakes::check_paths(&new_keys, &settings, current_dir())?;
         let inner = Arc::make_mut(&mut self.inner);
+        inner.lacks_data_dir &= !replaces_data_dir;
         inner.settings = settings;
         inner.keys = keys;
         Ok(self)
@@ -475,6 +493,9 @@ impl Config {
     /// ```
     #[doc(hidden)]
     pub fn node_dir(&self, name: &str) -> Option<PathBuf> {
+        if let Some((_, dir)) = self.inner.own_dir.as_ref().filter(|(own, _)| own == name) {
+            return Some(dir.clone());
+        }
         let node = self.inner.settings.node(name).ok()?;
         // A worker can have a new name at each start, so its directories would fill the disk.
         if self.is_worker(name) && !self.inner.keys.contains_key("data_dir") {
@@ -646,8 +667,27 @@ impl Config {
     }
 
     /// Returns whether all nodes have loopback addresses, and listen only there.
-    pub(crate) fn uses_only_loopback(&self) -> bool {
+    #[doc(hidden)]
+    pub fn uses_only_loopback(&self) -> bool {
         exposure::check_loopback(&self.inner.settings.nodes, &self.inner.listen).is_ok()
+    }
+
+    /// Returns whether all addresses are loopback or `localhost`.
+    #[doc(hidden)]
+    pub fn is_on_one_host(&self) -> bool {
+        exposure::is_on_one_host(&self.inner.settings.nodes, &self.inner.listen)
+    }
+
+    /// Returns whether the nodes create their cluster only after [`Request::bootstrap`](crate::Request::bootstrap).
+    #[doc(hidden)]
+    pub fn awaits_bootstrap_request(&self) -> bool {
+        let has_disk = self.inner.settings.data_dir.is_some();
+        has_disk && !self.inner.keys.contains_key("bootstrap") && !self.is_on_one_host()
+    }
+
+    /// Returns whether the config has one of the keys `secret` and `secret_file`.
+    fn decides_on_secret(&self) -> bool {
+        self.inner.settings.secret.is_some() || self.inner.keys.contains_key("secret")
     }
 
     pub(crate) fn is_worker(&self, name: &str) -> bool {
@@ -705,12 +745,19 @@ impl Config {
     /// and a remote client needs neither.
     #[doc(hidden)]
     pub fn check_nodes(&self) -> Result<(), Error> {
-        let SharedConfig { keys, settings, listen, .. } = &*self.inner;
+        let SharedConfig { settings, listen, lacks_data_dir, .. } = &*self.inner;
         self.check_has_names()?;
         let on_disk = settings.nodes.iter().filter(|node| self.node_dir(&node.name).is_some());
         nodes::check_directories(on_disk)?;
         mistakes::check_node_names(settings)?;
-        match settings.secret.is_some() || keys.get("secret") == Some(&Value::Bool(false)) {
+        if *lacks_data_dir && settings.data_dir.is_some() {
+            return Err(Error::config(
+                "data_dir",
+                "has no directory to start from, because the config is no regular file",
+                "write an absolute path, or false to keep logs in memory only",
+            ));
+        }
+        match self.decides_on_secret() {
             true => Ok(()),
             false => exposure::check_loopback(&settings.nodes, listen),
         }
@@ -724,9 +771,11 @@ impl Config {
         for warning in mistakes::warnings(&self.inner.keys, &self.inner.settings) {
             program_log::write(Level::Warn, name, format_args!("{warning}"), Fields::default());
         }
-        if self.node_dir(name).is_none() {
-            Arc::make_mut(&mut self.inner).settings.data_dir = None;
-        }
+        // A deploy may point a link elsewhere while the node runs.
+        let dir = self.node_dir(name).as_deref().map(resolve_links);
+        let inner = Arc::make_mut(&mut self.inner);
+        inner.settings.data_dir.take_if(|_| dir.is_none());
+        inner.own_dir = dir.map(|dir| (name.to_string(), dir));
         Ok(self)
     }
 
@@ -742,10 +791,12 @@ impl Config {
         versions.into_iter().flatten().min().unwrap_or(0)
     }
 
-    /// Returns the secrets. If they are in a file, reads the file.
+    /// Returns the secrets. If they are in a file, reads the file. A cluster on one host has the secret of
+    /// its user by default.
     pub(crate) fn secrets(&self) -> Result<Option<Keyring>, Error> {
         match &self.inner.settings.secret {
-            None => Ok(None),
+            None if self.decides_on_secret() || !self.is_on_one_host() => Ok(None),
+            None => secret_file::load_of_user().map(Some),
             Some(SecretSource::Config(secrets)) => Ok(Some(secrets.clone())),
             Some(SecretSource::File(path)) => secret_file::load(path).map(Some),
         }
@@ -754,7 +805,14 @@ impl Config {
     /// Releases the port that is reserved for this node, if there is one, so that the node can bind
     /// it.
     pub(crate) fn release_port(&self, name: &str) {
-        self.inner.reserved_ports.lock().remove(name);
+        if let Some(sockets) = &self.inner.reserved_ports {
+            sockets.lock().remove(name);
+        }
+    }
+
+    /// Returns whether the ports were chosen for this config, so that no earlier cluster knows them.
+    pub(crate) fn has_new_ports(&self) -> bool {
+        self.inner.reserved_ports.is_some()
     }
 
     /// Returns the local address of a node, if it differs from its address in the config.
@@ -840,7 +898,7 @@ impl Config {
         let mut settings = validate::validate(&keys, None)?;
         settings.data_dir = resolve_path(settings.data_dir, base_dir)?;
         settings.secret = resolve_secret(settings.secret, base_dir)?;
-        mistakes::check_paths(&keys, &settings)?;
+        mistakes::check_paths(&keys, &settings, base_dir)?;
         Ok(Config::from_settings(keys, settings))
     }
 
@@ -848,6 +906,8 @@ impl Config {
         let inner = SharedConfig {
             keys,
             settings,
+            lacks_data_dir: false,
+            own_dir: None,
             program_version: None,
             state_machine_factory: None,
             commit_hooks: Vec::new(),
@@ -855,7 +915,7 @@ impl Config {
             workers: BTreeSet::new(),
             event_bus: Arc::default(),
             faults: FaultInjector::default(),
-            reserved_ports: Arc::default(),
+            reserved_ports: None,
         };
         Config { inner: Arc::new(inner) }
     }

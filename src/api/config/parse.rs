@@ -117,6 +117,15 @@ pub(super) fn node_keys(
     Ok(Map::from_iter([("nodes".to_string(), Value::Object(nodes))]))
 }
 
+/// Returns whether the directory of this path is no place for data: the config comes from a pipe, or
+/// through a file descriptor such as `/dev/stdin`, even if that is redirected from a file.
+pub(super) fn is_stream(path: &Path) -> bool {
+    let is_descriptor = |dir: &Path| {
+        dir == Path::new("/dev") || dir == Path::new("/dev/fd") || dir.starts_with("/proc")
+    };
+    path.parent().is_some_and(is_descriptor) || path.metadata().is_ok_and(|it| !it.is_file())
+}
+
 /// Reads a file, but at most one byte more than the limit. `parse_keys` rejects a longer file.
 pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();

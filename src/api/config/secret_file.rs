@@ -1,8 +1,11 @@
-//! Reads the file that the key `secret_file` names, and checks its permissions.
+//! Reads the file that the key `secret_file` names, and checks its permissions. Creates the file of the
+//! user, which protects clusters on loopback that name none.
 
-use std::fs::File;
-use std::io::Read;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+
+use data_encoding::HEXLOWER;
 
 use crate::api::error::{Error, retry_interrupted};
 use crate::types::keyring::{Keyring, REMEDY};
@@ -11,6 +14,52 @@ use super::text;
 
 /// Maximum size of a secret file. A larger file is certainly something else.
 const MAX_FILE_BYTES: u64 = 4_096;
+
+/// The name of the user's file in the home directory.
+const USER_FILE: &str = ".kontiki.key";
+
+/// Returns a new secret as text.
+pub(super) fn generate() -> io::Result<String> {
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).map_err(io::Error::other)?;
+    Ok(HEXLOWER.encode(&secret))
+}
+
+/// Reads the secret of this user, and creates it if there is none.
+pub(super) fn load_of_user() -> Result<Keyring, Error> {
+    let unusable = |problem: String| {
+        Error::config(
+            "secret_file",
+            format!("is missing, and the user's own secret cannot replace it: {problem}"),
+            "set \"secret_file\" to a file from `kontiki keygen`, or set \"secret\": false if you \
+             trust all users of this host",
+        )
+    };
+    let home = std::env::home_dir().filter(|home| home.is_absolute());
+    let path = home.ok_or_else(|| unusable("there is no home directory".into()))?.join(USER_FILE);
+    let create_once = || if path.try_exists()? { Ok(()) } else { create(&path) };
+    retry_interrupted(create_once)
+        .map_err(|error| unusable(format!("cannot create {}: {error}", path.display())))?;
+    load(&path)
+}
+
+/// Creates a file with a new secret, unless another process is faster. The link makes the file appear
+/// with its content, and never replaces one.
+fn create(path: &Path) -> io::Result<()> {
+    let temporary =
+        path.with_extension(format!("{:x}", getrandom::u64().map_err(io::Error::other)?));
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let mut file = options.write(true).create_new(true).open(&temporary)?;
+    let linked = generate()
+        .and_then(|secret| writeln!(file, "{secret}"))
+        .and_then(|()| file.sync_all())
+        .and_then(|()| fs::hard_link(&temporary, path));
+    retry_interrupted(|| fs::remove_file(&temporary))?;
+    linked
+        .or_else(|error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+}
 
 /// Reads a secret file, which contains one secret per line. Empty lines and lines that start
 /// with `#` are ignored. Returns an error if too many users can access the file.
@@ -24,7 +73,7 @@ pub(super) fn load(path: &Path) -> Result<Keyring, Error> {
     };
     // Check this before opening the path, because opening a pipe blocks until there is a
     // writer.
-    if !retry_interrupted(|| std::fs::metadata(path)).map_err(io)?.is_file() {
+    if !retry_interrupted(|| fs::metadata(path)).map_err(io)?.is_file() {
         return Err(config_error("not a file".to_string(), REMEDY));
     }
     let file = File::open(path).map_err(io)?;

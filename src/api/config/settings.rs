@@ -158,6 +158,18 @@ pub(super) fn resolve_path(
     Ok(Some(path))
 }
 
+/// Resolves the symbolic links in the part of an absolute path that exists.
+pub(super) fn resolve_links(path: &Path) -> PathBuf {
+    let resolve = |part: &Path| {
+        let mut resolved = part.canonicalize().ok()?;
+        resolved.extend(path.strip_prefix(part).ok()?);
+        Some(resolved)
+    };
+    // The target of a link such as `/proc/1/root` may be in another mount namespace, and have no name here.
+    let resolved = path.ancestors().find_map(resolve).filter(|_| !path.starts_with("/proc"));
+    resolved.unwrap_or_else(|| path.to_path_buf())
+}
+
 /// Resolves the path of a secret file, like [`resolve_path`].
 pub(super) fn resolve_secret(
     secret: Option<SecretSource>,

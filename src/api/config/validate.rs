@@ -21,7 +21,9 @@ use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 use super::nodes::{check_directories, check_nodes, is_address, is_comment, name_problem};
 use super::numbers;
 use super::settings::{MAX_VALUE_BYTES, NodeSettings, RemoteAccess, SecretSource, ValidatedConfig};
-use super::values::{RawConfig, check_key, integer, is_comment_key, one_of, show, type_error};
+use super::values::{
+    RawConfig, as_flag, check_key, integer, is_comment_key, one_of, show, type_error,
+};
 
 /// The keys of a config.
 const KEYS: [&str; 27] = [
@@ -94,7 +96,7 @@ pub(super) fn validate(
     let data_dir = data_dir(keys)?;
     let secret = secret(keys)?;
     // With the default directory, the program may still choose memory. See `Config::check_nodes`.
-    if keys.get("data_dir").is_some_and(Value::is_string) && keys.contains_key("nodes") {
+    if keys.contains_key("data_dir") && data_dir.is_some() && keys.contains_key("nodes") {
         check_directories(&nodes)?;
     }
     let heartbeat_ms = integer(keys, "heartbeat_ms", 30, HEARTBEAT_MS)?;
@@ -159,12 +161,8 @@ pub(super) fn validate(
 }
 
 fn flag(keys: &RawConfig, key: &str, default: bool) -> Result<bool, Error> {
-    match keys.get(key) {
-        None => Ok(default),
-        Some(Value::Bool(flag)) => Ok(*flag),
-        Some(text) if text == "true" || text == "false" => Ok(text == "true"),
-        Some(other) => Err(type_error(key, other, "write true or false")),
-    }
+    let Some(value) = keys.get(key) else { return Ok(default) };
+    as_flag(value).ok_or_else(|| type_error(key, value, "write true or false"))
 }
 
 /// Returns the key that cannot be combined with this one, because both set the same thing.
@@ -263,8 +261,11 @@ fn data_dir(keys: &RawConfig) -> Result<Option<PathBuf>, Error> {
     match keys.get("data_dir") {
         // A config with only addresses cannot run a node.
         None => Ok(keys.contains_key("nodes").then(|| DEFAULT_DATA_DIR.into())),
-        Some(Value::Bool(false)) => Ok(None),
-        Some(_) => path_in(keys, "data_dir", remedy),
+        Some(value) => match as_flag(value) {
+            Some(false) => Ok(None),
+            Some(true) => Err(type_error("data_dir", value, remedy)),
+            None => path_in(keys, "data_dir", remedy),
+        },
     }
 }
 
@@ -286,7 +287,7 @@ fn secret(keys: &RawConfig) -> Result<Option<SecretSource>, Error> {
         return error(problem, "remove one of the two keys");
     }
     let texts: Option<Vec<&str>> = match value {
-        Value::Bool(false) => return Ok(None),
+        _ if as_flag(value) == Some(false) => return Ok(None),
         Value::String(text) => Some(vec![text]),
         Value::Array(texts) => texts.iter().map(Value::as_str).collect(),
         _ => None,

@@ -44,6 +44,11 @@ pub(super) fn check_key(key: &str, prefix: &str, known_keys: &[&str]) -> Result<
     ))
 }
 
+/// Returns a boolean, which may be a text, as templates and variables produce it.
+pub(super) fn as_flag(value: &Value) -> Option<bool> {
+    value.as_bool().or_else(|| value.as_str()?.parse().ok())
+}
+
 /// Returns the integer with this key, or `default` if the key is missing. An integer outside of
 /// `range` is an error.
 pub(super) fn integer(

@@ -54,7 +54,7 @@ const WATCH_LINES: &str = r#"Lines:
 struct Arguments {
     #[command(flatten)]
     flags: target::Flags,
-    /// Seconds to wait for the cluster [default: request_timeout_ms of the config, 60 for wait, no
+    /// Seconds to wait for the cluster [default: request_timeout_ms of the config, 10 for bootstrap, 60 for wait, no
     /// limit for a taken lock]
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_seconds)]
     timeout: Option<Duration>,
@@ -76,7 +76,10 @@ enum Command {
     /// Run a node with the maps, counters, queues and locks, until SIGTERM or Ctrl-C
     #[command(after_help = serve::HELP)]
     Serve(serve::Options),
-    /// Show all nodes. Exits with 4 unless all members are ready, and the structures have room
+    /// Create a new cluster from running nodes without logs. Has no effect on one that exists
+    Bootstrap,
+    /// Show all nodes. Exits with 4 unless all members and running nodes are ready, and the structures
+    /// have room
     Status {
         /// Repeat this every second
         #[arg(long)]
@@ -103,7 +106,7 @@ enum Command {
     },
     /// Make a voter the leader
     Transfer { name: String },
-    /// Wait for a state of one node, or of all members. Exits with 4 after the timeout
+    /// Wait for a state of one node, or of all members and running nodes. Exits with 4 after the timeout
     Wait { condition: Condition, name: Option<String> },
     /// Print the metrics of one node or of all nodes, for Prometheus
     Metrics { name: Option<String> },
@@ -293,6 +296,7 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
     match command {
         Command::Init { nodes, data_dir } => setup::init(&file()?, &nodes, &data_dir),
         Command::Serve(options) => serve::run(&file()?, &options),
+        Command::Bootstrap => members::bootstrap(&session()?),
         Command::Status { watch, json } => status::show(&session()?, watch, json),
         Command::Add { name, address, learner } => {
             members::add(&session()?, &name, address, learner)

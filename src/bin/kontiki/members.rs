@@ -1,4 +1,6 @@
-//! Changes the members and the leader.
+//! Creates the cluster, and changes its members and its leader.
+
+use std::time::{Duration, Instant};
 
 use kontiki::{MemberStatus, NodeAddress, Request, RequestError};
 
@@ -6,6 +8,32 @@ use crate::input::confirm;
 use crate::output::{Failure, Outcome, print};
 use crate::requests::Session;
 use crate::status::newest;
+
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of each request. A longer one would still create a cluster after Ctrl-C.
+const BOOTSTRAP_ATTEMPT: Duration = Duration::from_secs(2);
+
+pub fn bootstrap(session: &Session) -> Outcome {
+    let statuses = session.remote.statuses();
+    if let Some(member) = statuses.values().flatten().find(|status| !status.members.is_empty()) {
+        return print(format!("{} already has a cluster, so nothing has changed", member.node));
+    }
+    let deadline = Instant::now() + session.time_left().unwrap_or(BOOTSTRAP_TIMEOUT);
+    let attempt = || session.send(Request::bootstrap().within(BOOTSTRAP_ATTEMPT));
+    let mut result = attempt();
+    while matches!(result, Err(RequestError::Unavailable { .. })) && Instant::now() < deadline {
+        result = attempt();
+    }
+    result.map_err(|error| {
+        // The nodes know better than the client what is missing.
+        let statuses = session.remote.statuses();
+        let waiting = statuses.values().flatten().find(|status| !status.waiting_for.is_empty());
+        let reason =
+            waiting.map(|it| format!("{} waits for {}", it.node, it.waiting_for.join(", ")));
+        format!("the cluster is not created yet: {}", reason.unwrap_or(error.to_string()))
+    })?;
+    print("created the cluster")
+}
 
 pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: bool) -> Outcome {
     let address = address.map(NodeAddress::from).or_else(|| session.address(name));

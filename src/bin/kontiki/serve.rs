@@ -49,15 +49,6 @@ fn parse_tag(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_string(), value.to_string()))
 }
 
-/// Returns whether all nodes have loopback addresses.
-pub fn is_on_this_host(config: &Config) -> bool {
-    config.names().all(|name| match config.address(name) {
-        Some(NodeAddress::Ip(address)) => address.ip().is_loopback(),
-        Some(NodeAddress::Host(host, _)) => host == "localhost",
-        _ => false,
-    })
-}
-
 pub fn run(path: &Path, options: &Options) -> Outcome {
     // A second signal has no further effect, because `timeout` and `sudo` can deliver one twice.
     let has_signal = catch(&[SIGTERM, SIGINT])?;
@@ -109,7 +100,7 @@ fn configure(path: &Path, options: &Options) -> Result<(Config, Vec<String>), Fa
     let all = Vec::from_iter(config.names().map(String::from));
     let names = match &options.name {
         Some(name) => vec![name.clone()],
-        None if all.len() == 1 || is_on_this_host(&config) => all,
+        None if all.len() == 1 || config.is_on_one_host() => all,
         None => {
             let text = format!("pass the name of this node, which is one of {}", all.join(", "));
             return Err(Failure::InvalidArguments(text));

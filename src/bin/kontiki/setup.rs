@@ -1,15 +1,14 @@
 //! Writes and checks config files and secrets.
 
 use std::fs::{self, OpenOptions};
-use std::io::Write;
-use std::path::Path;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use kontiki::{Config, NodeAddress, Remote};
 use serde_json::{Map, json};
 
 use crate::output::{Outcome, print, print_table};
-use crate::serve;
 use crate::target::DEFAULT_CONFIG;
 
 const LOCAL_NODES: [&str; 3] =
@@ -23,7 +22,20 @@ pub fn keygen(path: &Path) -> Outcome {
 fn create_secret(path: &Path) -> Result<(), String> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).map_err(|error| format!("cannot generate a secret: {error}"))?;
-    create(path, &HEXLOWER.encode(&secret), 0o600)
+    create(path, &HEXLOWER.encode(&secret), 0o600)?;
+    let list = path.with_file_name(".gitignore");
+    let failed = |error| format!("cannot add the secret to {}: {error}", list.display());
+    append_to(&list, path).inspect_err(|_| drop(fs::remove_file(path))).map_err(failed)
+}
+
+/// Adds the name of a file to the `.gitignore` of its directory.
+fn append_to(list: &Path, file: &Path) -> io::Result<()> {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    let escape = |c: char| if "\\*?[ ".contains(c) { format!("\\{c}") } else { c.to_string() };
+    // The last line may have no end.
+    let start = if list.exists() { "\n" } else { "" };
+    let mut list = OpenOptions::new().append(true).create(true).open(list)?;
+    writeln!(list, "{start}/{}", String::from_iter(name.chars().map(escape)))
 }
 
 /// Writes a new file with one text. On Unix, it has this mode from the start.
@@ -58,8 +70,21 @@ pub fn init(path: &Path, nodes: &[String], data_dir: &str) -> Outcome {
     }
     let secret = path.with_extension("key");
     let secret_file = secret.file_name().and_then(|name| name.to_str());
-    let keys = json!({"nodes": entries, "data_dir": data_dir, "secret_file": secret_file});
+    // A directory refuses another name, so two clusters never share their logs.
+    let number = getrandom::u32().map_err(|error| format!("cannot generate a name: {error}"))?;
+    let keys = json!({
+        "cluster": format!("cluster-{number:08x}"),
+        "nodes": entries,
+        "data_dir": data_dir,
+        "secret_file": secret_file,
+    });
     let config = Config::try_from(&keys)?;
+    let base = path.parent().unwrap_or(Path::new("")).join(data_dir);
+    // Such a log has no name yet, and would accept the new one.
+    let is_unnamed = |dir: &PathBuf| dir.join("node").exists() && !dir.join("cluster").exists();
+    if let Some(dir) = config.names().map(|name| base.join(name)).find(is_unnamed) {
+        return Err(format!("{} already has a log; pass another --data-dir", dir.display()).into());
+    }
     create(path, &format!("{keys:#}"), 0o644)?;
     create_secret(&secret).inspect_err(|_| drop(fs::remove_file(path)))?;
     print(format!("wrote the config to {}, and a secret to {}", path.display(), secret.display()))?;
@@ -73,7 +98,7 @@ fn next_steps(config: &Config, path: &Path, secret: &Path) -> Vec<String> {
         false => format!("kontiki --config {}", quote_path(file)),
     };
     let check = format!("    {0} wait ready && {0} status", program(path));
-    if serve::is_on_this_host(config) {
+    if config.is_on_one_host() {
         let start = format!("    {} serve", program(path));
         return vec!["Start the cluster:".into(), start, "In another terminal:".into(), check];
     }
@@ -91,7 +116,13 @@ fn next_steps(config: &Config, path: &Path, secret: &Path) -> Vec<String> {
             config.address(name)?
         ))
     }));
-    lines.extend(["When all of them run, check the cluster here:".to_string(), check]);
+    if config.awaits_bootstrap_request() {
+        lines.push("When all of them run, create the cluster once, and check it:".to_string());
+        lines.push(format!("    {} bootstrap", program(path)));
+    } else {
+        lines.push("When all of them run, check the cluster here:".to_string());
+    }
+    lines.push(check);
     lines
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use kontiki::shared::MAX_STATE_BYTES;
-use kontiki::{Remote, RequestError, Role, Status};
+use kontiki::{MemberStatus, Remote, RequestError, Role, Status};
 use serde_json::{Value, json};
 
 use crate::output::{self, Failure, Outcome, clean, print, table, warn, wrap};
@@ -46,7 +46,8 @@ pub fn newest(statuses: &Statuses) -> Result<&Status, String> {
         match reasons.iter().any(is_silent) {
             true => format!(
                 "{text}. Check that the nodes run, and that their configs have the same secret and \
-                 allow remote_clients from this address"
+                 allow remote_clients from this address. On loopback, the default is the secret of \
+                 this user in ~/.kontiki.key, and \"secret\": false or --no-secret turns it off"
             ),
             false => text,
         }
@@ -60,11 +61,15 @@ fn reason(error: &RequestError) -> String {
     }
 }
 
-/// Returns the names of the members, or of all nodes if there is no cluster yet.
-fn member_names(statuses: &Statuses) -> Vec<&str> {
+/// Returns the names of the members and of the nodes that wait to become one, or of all nodes if there
+/// is no cluster yet.
+fn expected_names(statuses: &Statuses) -> Vec<&str> {
+    let waiting = statuses.values().flatten().filter(|status| status.role == Role::Uninitialized);
     match newest(statuses).map(|status| &status.members[..]) {
         Ok([]) | Err(_) => statuses.keys().map(String::as_str).collect(),
-        Ok(members) => members.iter().map(|member| member.name.as_str()).collect(),
+        Ok(members) => {
+            members.iter().map(|it| it.name.as_str()).chain(waiting.map(|it| &*it.node)).collect()
+        }
     }
 }
 
@@ -122,7 +127,9 @@ fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
                 row.push(status.role.to_string());
                 row.extend(numbers.map(|number| number.to_string()));
                 row.push(json!(health)["kind"].as_str().unwrap_or_default().replace('_', " "));
-                notes.extend((!health.is_ready()).then(|| format!("{name}: {health}")));
+                notes.extend(
+                    (!health.is_ready()).then(|| format!("{name}: {}", problem(status, members))),
+                );
             }
             Err(error) => {
                 row.extend(["-", "-", "-", "-", "no answer"].map(String::from));
@@ -155,6 +162,17 @@ fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
     notes.extend(nearly_full(statuses, FULL_PERCENT.0));
     notes.push(summary(statuses));
     fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
+}
+
+/// Describes why a node is not ready. Its health does not show that it has lost its log.
+fn problem(status: &Status, members: &[MemberStatus]) -> String {
+    let had_log = members.iter().any(|it| it.name == status.node && it.node_id.is_some());
+    match status.role {
+        Role::Uninitialized if had_log => {
+            "starting without its log: check its volume and data_dir".to_string()
+        }
+        _ => status.health().to_string(),
+    }
 }
 
 /// Returns a warning if the shared structures use this percentage of their limit.
@@ -206,7 +224,10 @@ fn check(statuses: &Statuses, condition: Condition, name: Option<&str>) -> Resul
             Condition::Leader if status.role == Role::Leader => Ok(()),
             Condition::Leader => Err(format!("{name} does not lead ({}, {health})", status.role)),
             Condition::Rejoined if status.has_rejoined() => Ok(()),
-            _ if !health.is_ready() => Err(format!("{name} is not ready ({health})")),
+            _ if !health.is_ready() => Err(format!(
+                "{name} is not ready ({})",
+                problem(status, &newest(statuses)?.members)
+            )),
             Condition::Ready => Ok(()),
             Condition::Rejoined => Err(format!(
                 "{name} is ready, but has no vote yet or has not heard from all voters"
@@ -217,7 +238,7 @@ fn check(statuses: &Statuses, condition: Condition, name: Option<&str>) -> Resul
         (_, Some(name)) => check_node(name),
         (Condition::Leader, None) if statuses.keys().any(|it| check_node(it).is_ok()) => Ok(()),
         (Condition::Leader, None) => Err("no node that answers is the leader".to_string()),
-        (_, None) => member_names(statuses).into_iter().try_for_each(check_node),
+        (_, None) => expected_names(statuses).into_iter().try_for_each(check_node),
     }
 }
 

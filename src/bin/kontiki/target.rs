@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use kontiki::{Config, Error};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::output::Failure;
 
@@ -24,14 +24,21 @@ pub struct Flags {
     #[arg(long, global = true, env = "KONTIKI_SECRET_FILE", hide_env_values = true)]
     #[arg(value_name = "FILE")]
     secret_file: Option<String>,
-    /// With --nodes: the name of the cluster, if its config has the key cluster
+    /// With --nodes: the nodes have "secret": false. On loopback, the default is the secret of this user
+    #[arg(long, global = true)]
+    no_secret: bool,
+    /// With --nodes: accept only the cluster whose key cluster has this value
     #[arg(long, global = true, env = "KONTIKI_CLUSTER", value_name = "NAME")]
     cluster: Option<String>,
 }
 
 pub enum Target {
     File(PathBuf),
-    Addresses { addresses: Vec<String>, secret_file: Option<String>, cluster: Option<String> },
+    /// `keys` are those of a config file.
+    Addresses {
+        addresses: Vec<String>,
+        keys: Value,
+    },
 }
 
 impl Flags {
@@ -49,12 +56,13 @@ impl Flags {
         if source < matches.value_source("config") {
             self.file(matches).map(Target::File)
         } else if source > matches.value_source("config") {
-            let secret_file = value("secret_file", &self.secret_file);
-            Ok(Target::Addresses {
-                addresses,
-                secret_file,
-                cluster: value("cluster", &self.cluster),
-            })
+            let keys = [
+                ("secret_file", value("secret_file", &self.secret_file).map(Value::from)),
+                ("secret", self.no_secret.then_some(json!(false))),
+                ("cluster", value("cluster", &self.cluster).map(Value::from)),
+            ];
+            let keys = keys.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+            Ok(Target::Addresses { addresses, keys })
         } else if is_variable("config") {
             Err(invalid("KONTIKI_NODES and KONTIKI_CONFIG are both set; pass --nodes or --config"))
         } else {
@@ -70,6 +78,8 @@ impl Flags {
             Err(invalid("this command needs a config file; pass --config instead of --nodes"))
         } else if is_flag("secret_file") {
             Err(invalid("--secret-file needs --nodes; a config file has the key secret_file"))
+        } else if self.no_secret {
+            Err(invalid("--no-secret needs --nodes; a config file has the key secret"))
         } else if is_flag("cluster") {
             Err(invalid("--cluster needs --nodes; a config file has the key cluster"))
         } else {
@@ -86,10 +96,8 @@ impl Target {
     pub fn load(&self) -> Result<Config, Error> {
         match self {
             Target::File(path) => Config::load(path),
-            Target::Addresses { addresses, secret_file, cluster } => {
-                let keys = [("secret_file", secret_file), ("cluster", cluster)].into_iter();
-                let keys = keys.filter_map(|(key, value)| Some((key, json!(value.as_ref()?))));
-                Config::try_from(addresses)?.with(keys.collect())
+            Target::Addresses { addresses, keys } => {
+                Config::try_from(addresses)?.with(keys.clone())
             }
         }
     }

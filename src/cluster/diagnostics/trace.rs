@@ -67,6 +67,12 @@ pub enum TraceEvent {
     Message(String),
 }
 
+/// The remedy if other nodes do not answer.
+const CHECK_THE_NETWORK: &str = "Check that these nodes run, that their addresses are right, and \
+    that no firewall drops UDP datagrams between the nodes. If a container behind a published port \
+    was replaced, its host may still forward to the old one: run `conntrack -D -p udp --dport PORT` \
+    there";
+
 /// The reason why an uninitialized node waits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::enum_variant_names)] // read as a sentence: waiting for voters
@@ -94,12 +100,16 @@ pub enum BootstrapWait {
     ForSameMachine(Vec<String>),
     /// These voters have another initial state than this node.
     ForSameState(Vec<String>),
+    /// The voters are ready, and no client has requested the bootstrap.
+    ForRequest,
+    /// The only voter listens for an existing cluster, and has heard this one.
+    ForSilence(Option<ClusterId>),
 }
 
 impl BootstrapWait {
-    /// Returns whether the node waits for a request that adds it.
+    /// Returns whether the node waits for a request that adds it, or that creates the cluster.
     pub fn needs_operator(&self) -> bool {
-        matches!(self, BootstrapWait::ForOperator(_))
+        matches!(self, BootstrapWait::ForOperator(_) | BootstrapWait::ForRequest)
     }
 
     /// Returns the names of the nodes that this node waits for.
@@ -114,6 +124,10 @@ impl BootstrapWait {
             | BootstrapWait::ForSameState(names)
             | BootstrapWait::ForSameVoters { names, .. } => names,
             BootstrapWait::ForBootstrapNode(name) => vec![name],
+            BootstrapWait::ForSilence(heard) => {
+                Vec::from_iter(heard.map(|cluster| format!("the members of cluster {cluster}")))
+            }
+            BootstrapWait::ForRequest => Vec::new(),
         }
     }
 }
@@ -167,6 +181,21 @@ impl fmt::Display for BootstrapWait {
                  the states are equal but their snapshots are not, implement `digest`",
                 names.join(", ")
             ),
+            BootstrapWait::ForRequest => f.write_str(
+                "no voter has a log, and the cluster is created only on request. If it has run \
+                 before, check that its volumes are mounted and that data_dir is right. To create a \
+                 new, empty cluster, run `kontiki bootstrap` once, or send `Request::bootstrap()` \
+                 from the program of a node",
+            ),
+            BootstrapWait::ForSilence(None) => {
+                f.write_str("listening for an existing cluster before creating a new one")
+            }
+            BootstrapWait::ForSilence(Some(cluster)) => write!(
+                f,
+                "creates no cluster, because cluster {cluster} sends datagrams to its address. If \
+                 this node is a member there and has lost its log, add the other members to its \
+                 config file and restart it. Otherwise stop that cluster, or use another port"
+            ),
             BootstrapWait::ForExistingCluster(names) => write!(
                 f,
                 "creates no cluster, because bootstrap is \"never\" in the config of {}. If the \
@@ -200,9 +229,11 @@ impl fmt::Display for TraceEvent {
             TraceEvent::Leader(Some(_)) => write!(f, "follows a leader"),
             TraceEvent::Leader(None) => write!(f, "knows no leader"),
             TraceEvent::Members(_) => write!(f, "the members changed"),
-            TraceEvent::Removed(_) => {
-                write!(f, "is no longer a member of its cluster: stop it, or run `kontiki add`")
-            }
+            TraceEvent::Removed(_) => f.write_str(
+                "is no longer a member of its cluster: stop it, or run `kontiki add`. If its name \
+                     is still a member, another log has replaced this one: start it with that \
+                     directory, or with an empty one",
+            ),
             TraceEvent::ConfigDrift(differences) => write!(
                 f,
                 "the config file differs from the members of the cluster, and does not change them: \
@@ -221,10 +252,8 @@ impl fmt::Display for TraceEvent {
             ),
             TraceEvent::NoFirstStart(missing) => write!(
                 f,
-                "the first start of the cluster waits, because there is no answer from {}. Check \
-                 that these nodes run, that their addresses are right, and that no firewall drops \
-                 UDP datagrams between the nodes. If the cluster exists already, `kontiki add` \
-                 adds this node",
+                "the first start of the cluster waits, because there is no answer from {}. \
+                 {CHECK_THE_NETWORK}. If the cluster exists already, `kontiki add` adds this node",
                 missing.join(", ")
             ),
             TraceEvent::NoMajority(missing) if missing.is_empty() => write!(
@@ -235,9 +264,8 @@ impl fmt::Display for TraceEvent {
             ),
             TraceEvent::NoMajority(missing) => write!(
                 f,
-                "there has been no majority for 10 s, because there is no answer from {}. Check \
-                 that these nodes run, that their addresses are right, and that no firewall drops \
-                 UDP datagrams between the nodes",
+                "there has been no majority for 10 s, because there is no answer from {}. \
+                 {CHECK_THE_NETWORK}",
                 missing.join(", ")
             ),
             TraceEvent::Liveness(LivenessChange { name, tags, .. }) if !tags.is_empty() => {

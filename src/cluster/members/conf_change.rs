@@ -153,11 +153,21 @@ pub struct LeaderView<'a> {
     pub round_trip_us: &'a dyn Fn(NodeId) -> Option<u64>,
     /// Returns whether the leader has a state machine, and this node has none.
     pub lacks_machine: &'a dyn Fn(NodeId) -> bool,
+    /// Returns whether the leader has its log on disk, and this node has it in memory.
+    pub lacks_disk: &'a dyn Fn(NodeId) -> bool,
     /// The shortest election timeout in microseconds.
     pub election_timeout_us: u64,
     /// The time within which a running member answers, in microseconds. It adapts to long round
     /// trips.
     pub contact_timeout_us: u64,
+}
+
+impl LeaderView<'_> {
+    /// Returns why this node must not become a voter, if there is a reason.
+    fn refusal_as_voter(&self, node_id: NodeId) -> Option<ConfChangeError> {
+        let no_machine = (self.lacks_machine)(node_id).then_some(ConfChangeError::NoMachine);
+        no_machine.or((self.lacks_disk)(node_id).then_some(ConfChangeError::Volatile))
+    }
 }
 
 impl AcceptedConfChange {
@@ -280,8 +290,9 @@ impl LeaderConfChanges {
             }
             (ConfChange::Add { name, address, voter }, Stage::Waiting) => {
                 let learner = leader.members.named(name).filter(|member| !member.is_voter());
-                if *voter && learner.and_then(|it| it.node_id).is_some_and(leader.lacks_machine) {
-                    return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+                let refusal = learner.and_then(|it| leader.refusal_as_voter(it.node_id?));
+                if let Some(error) = refusal.filter(|_| *voter) {
+                    return ConfChangeStep::End(Err(error));
                 }
                 begin_adding(name, address, *voter, leader.members)
             }
@@ -479,8 +490,9 @@ fn add_verified(
     if !peer.supports(leader.members.versions) {
         return ConfChangeStep::End(Err(ConfChangeError::OldVersion));
     }
-    if voter && peer.verified.is_some_and(|instance| (leader.lacks_machine)(instance.node_id)) {
-        return ConfChangeStep::End(Err(ConfChangeError::NoMachine));
+    let refusal = peer.verified.and_then(|instance| leader.refusal_as_voter(instance.node_id));
+    if let Some(error) = refusal.filter(|_| voter) {
+        return ConfChangeStep::End(Err(error));
     }
     // Another change may have started in the meantime.
     if !leader.may_change_members {

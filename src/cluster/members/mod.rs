@@ -27,9 +27,7 @@ use super::context::{Context, members_in, members_payload};
 use super::diagnostics::trace::{TraceEvent, TraceRecord};
 use super::handover::Reason;
 use super::peers::former_members::{notify_of_removal, removal_index};
-use super::wire::message::{
-    ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Message,
-};
+use super::wire::message::{ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, Message};
 
 /// Maximum number of steps that a request takes at once. Each request needs fewer steps before it
 /// ends or has to wait.
@@ -206,7 +204,7 @@ impl Members {
             let progress = leader.progress().get(&node_id)?;
             // Skip a member that is not verified. It may have returned with another node id.
             cx.peers.by_node_id(node_id)?;
-            if cx.machines().is_missing_on(node_id) {
+            if cx.machines().is_missing_on(node_id) || cx.lacks_disk(node_id) {
                 return None;
             }
             Some(FollowerLog {
@@ -379,6 +377,7 @@ impl Members {
                 follower.round_trip_us().max(Some(delay_us))
             },
             lacks_machine: &|node_id| cx.machines().is_missing_on(node_id),
+            lacks_disk: &|node_id| cx.lacks_disk(node_id),
             election_timeout_us: cx.config.raft.election_timeout_us.0,
             contact_timeout_us: leader.quorum_check().contact_timeout_us(),
         };
@@ -436,16 +435,10 @@ impl Members {
     }
 }
 
-fn send_conf_change_reply(cx: &mut Context, from: NodeInstance, mut reply: ConfChangeReply) {
+fn send_conf_change_reply(cx: &mut Context, from: NodeInstance, reply: ConfChangeReply) {
     if from == cx.raft.me() {
         cx.outbox.ready.changes.push(reply);
     } else {
-        // A release that does not announce its state machine cannot decode this reason.
-        if reply.outcome == ConfChangeOutcome::Refused(ConfChangeError::NoMachine)
-            && cx.peers.by_node_id(from.node_id).is_some_and(|it| it.profile.has_machine.is_none())
-        {
-            reply.outcome = ConfChangeOutcome::Refused(ConfChangeError::OldVersion);
-        }
         cx.send_to_instance(from, Message::ConfChangeReply(reply));
     }
 }

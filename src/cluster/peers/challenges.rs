@@ -119,9 +119,10 @@ impl PeerTable {
                 continue;
             }
             // A request to add a node does not wait long, so the node is challenged often.
-            // Otherwise a few lost datagrams would make it look unreachable.
+            // Otherwise a few lost datagrams would make it look unreachable. A voter that may create
+            // a cluster alone listens only for a moment before it does.
             let wait = match (
-                uninitialized || peer.listing.pending_join,
+                uninitialized || peer.listing.pending_join || outside && peer.may_bootstrap_alone(),
                 outside || peer.profile.is_uninitialized || peer.listing.not_in_membership,
             ) {
                 (true, _) => BOOTSTRAP_HELLO_INTERVAL_US,

@@ -195,7 +195,15 @@ impl Handshake {
 fn on_new_instance(cx: &mut Context, position: usize, instance: NodeInstance, hello: &Hello) {
     let peer = &cx.peers.peers()[position];
     if !peer.profile.is_foreign {
-        let warning = cx.machines().warning(peer, hello.machine_kind.as_deref());
+        let is_unfit = peer.listing.becomes_voter && cx.lacks_disk(instance.node_id);
+        let no_disk = is_unfit.then(|| {
+            format!(
+                "{} keeps its log in memory, so a leader with its log on disk does not make it a \
+                 voter. Give it a data_dir",
+                peer.node.name
+            )
+        });
+        let warning = cx.machines().warning(peer, hello.machine_kind.as_deref()).or(no_disk);
         let (peer, uninitialized) = (peer.node.name.clone(), peer.profile.is_uninitialized);
         cx.trace(TraceLevel::Changes, || TraceEvent::Verified { peer, uninitialized });
         if let Some(text) = warning {

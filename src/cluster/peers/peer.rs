@@ -10,6 +10,7 @@ use crate::types::membership::DEFAULT_PRIORITY;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::{ClusterVersions, SupportedVersions};
 
+use super::settings::Settings;
 use super::{PeerConfig, fingerprint};
 use crate::cluster::wire::message::Hello;
 
@@ -92,20 +93,14 @@ pub struct Profile {
     pub is_foreign: bool,
     /// The fingerprint of the voters in its config file at that time.
     pub(in crate::cluster) voters_in_file: u64,
-    /// Whether its config forbids the bootstrap.
-    pub(in crate::cluster) forbids_bootstrap: bool,
+    /// Its settings, which are not validated.
+    pub settings: Settings,
     /// Whether its config file names no other voter. Stored, because each deadline depends on it.
     pub(super) is_only_voter_in_file: bool,
-    /// Whether it has a state machine. `None` if its release does not state this.
-    pub has_machine: Option<bool>,
-    /// See `Settings::initial_state`.
-    pub(in crate::cluster) initial_state: Option<u64>,
     pub versions: SupportedVersions,
     pub priority: u8,
     /// The tags of the verified instance. `None` while they have not arrived.
     pub tags: Option<Tags>,
-    /// The heartbeat interval of the verified instance, in microseconds. It is not validated.
-    pub heartbeat_us: u64,
 }
 
 /// When messages with the name of a peer have arrived.
@@ -182,14 +177,11 @@ impl Peer {
             cluster,
             is_foreign,
             voters_in_file: hello.voters,
-            forbids_bootstrap: hello.settings.forbids_bootstrap,
+            settings: hello.settings,
             is_only_voter_in_file: hello.voters == fingerprint([&alone].into_iter()),
-            has_machine: hello.settings.has_machine,
-            initial_state: hello.settings.initial_state,
             versions: hello.versions,
             priority: hello.priority.unwrap_or(DEFAULT_PRIORITY),
             tags: self.profile.tags.take(),
-            heartbeat_us: hello.settings.heartbeat_us,
         };
     }
 
@@ -235,7 +227,8 @@ impl Peer {
     /// Returns whether the config file of the verified instance would let it create a cluster
     /// alone.
     pub fn may_bootstrap_alone(&self) -> bool {
-        !self.profile.forbids_bootstrap && self.profile.is_only_voter_in_file
+        let Settings { forbids_bootstrap, awaits_request, .. } = self.profile.settings;
+        !forbids_bootstrap && !awaits_request && self.profile.is_only_voter_in_file
     }
 
     /// Returns whether an instance uses this name that is not verified yet.

@@ -22,6 +22,12 @@ pub struct Settings {
     pub bootstrap_by_majority: bool,
     /// Whether no cluster may be bootstrapped with this node as a voter.
     pub forbids_bootstrap: bool,
+    /// Whether a bootstrap with this node as a voter needs a request.
+    pub awaits_request: bool,
+    /// Whether this node has a request for the bootstrap that has not timed out.
+    pub has_request: bool,
+    /// Whether the node keeps its log in memory. False if its release does not state this.
+    pub is_volatile: bool,
     /// Whether the node has a state machine. `None` if its release does not state this.
     pub has_machine: Option<bool>,
     /// The digest of its initial state. `None` if the node has a log, or does not state this.

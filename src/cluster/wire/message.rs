@@ -236,7 +236,12 @@ impl fmt::Display for JoinRefusal {
             JoinRefusal::OldVersion => "the cluster needs a newer program or library",
             JoinRefusal::NameTaken => "another member has the name of this node",
             JoinRefusal::AddressTaken => "another member has the address of this node",
-            JoinRefusal::Full => return write!(f, "the cluster already has {MAX_MEMBERS} members"),
+            JoinRefusal::Full => {
+                return write!(
+                    f,
+                    "the cluster already has {MAX_MEMBERS} members, and no worker is down"
+                );
+            }
         })
     }
 }
@@ -378,4 +383,6 @@ pub enum ConfChangeError {
     NotTakenOver,
     /// The leader has a state machine, and the future voter or leader has none.
     NoMachine,
+    /// The leader has its log on disk, and the future voter has it in memory.
+    Volatile,
 }

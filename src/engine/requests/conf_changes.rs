@@ -197,6 +197,7 @@ fn is_temporary(error: ConfChangeError) -> bool {
         | ConfChangeError::Foreign
         | ConfChangeError::OldVersion
         | ConfChangeError::NoMachine
+        | ConfChangeError::Volatile
         | ConfChangeError::TooMany
         | ConfChangeError::AddressTaken
         | ConfChangeError::NotAVoter
@@ -241,6 +242,10 @@ fn describe(change: &ConfChange, error: ConfChangeError) -> String {
         ConfChangeError::NoMachine => format!(
             "{name} has no state machine, but the leader has one; start it with the same state \
              machine"
+        ),
+        ConfChangeError::Volatile => format!(
+            "{name} keeps its log in memory, so as a voter it could lose what this cluster stores on \
+             disk; put it into the config file, and restart it with a data_dir and not as a worker"
         ),
         ConfChangeError::TooMany => {
             format!("a cluster has at most {MAX_VOTERS} voters and {} members", MAX_MEMBERS)

@@ -48,8 +48,8 @@ pub(crate) use self::queries::JOB_QUERIES_US;
 
 /// The time at which a request ends without a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Deadline {
-    at: Time,
+pub(super) struct Deadline {
+    pub(super) at: Time,
     /// Time between the request and its deadline, in microseconds.
     timeout_us: u64,
 }
@@ -167,10 +167,14 @@ impl<T> PendingRequests<T> {
         }
     }
 
+    pub(super) fn deadline_of(&self, request: &Request, now: Time) -> Deadline {
+        let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
+        Deadline { at: now.plus(timeout_us), timeout_us }
+    }
+
     /// Adds a request. An invalid request ends immediately.
     pub(crate) fn add(&mut self, ticket: T, request: Request, now: Time) {
-        let timeout_us = request.timeout_us.unwrap_or(self.timeout_us);
-        let deadline = Deadline { at: now.plus(timeout_us), timeout_us };
+        let deadline = self.deadline_of(&request, now);
         match request.kind {
             RequestKind::Command { .. } if self.has_diverged => {
                 self.results.push((ticket, Err(diverged())));

@@ -97,6 +97,10 @@ impl<T> Node<T> {
         let Search { refusal, loss, greetings, .. } = &self.search;
         match (self.pong(), refusal, loss) {
             (Some(pong), ..) if pong.has_leader() => format!("{self} has not answered in time"),
+            (Some(pong), ..) if pong.cluster.is_none() => format!(
+                "{self} has no leader and no log. `kontiki status` shows whether it waits for other \
+                 nodes, or for `kontiki bootstrap`"
+            ),
             (Some(_), ..) => format!("{self} has no leader"),
             (_, Some(refusal), _) => format!("{self} {refusal}"),
             _ if !self.is_silent() => format!("{self} has only begun to answer"),

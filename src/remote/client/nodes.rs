@@ -201,6 +201,7 @@ impl<T> Nodes<T> {
             Some(pong) if self.choice.is_foreign(pong) => {
                 format!("{node} belongs to another cluster")
             }
+            Some(pong) if pong.cluster.is_none() => format!("{node} has no log"),
             Some(_) => format!("{node} answers"),
         });
         let problems = Vec::from_iter(problems).join(", ");
@@ -209,10 +210,16 @@ impl<T> Nodes<T> {
                 "the cluster is split, and no part has most of the voters: {problems}. Stop the \
                  nodes of the wrong cluster, or give a new client only the nodes of the right one"
             ),
+            Verdict::Lost => format!(
+                "the nodes no longer have the cluster of this client: {problems}. Check that \
+                 their volumes are mounted and that data_dir is right. To use a new cluster, \
+                 create a new client"
+            ),
             _ if nodes().all(|it| it.is_silent() && it.is_unreachable(SUSPICIOUS_US, now)) => {
                 format!(
-                    "{problems}. Check that the nodes run, and that their configs have the same secret \
-                 and allow remote_clients from this address"
+                    "{problems}. Check that the nodes run, and that their configs have the same \
+                     secret and allow remote_clients from this address. On loopback, the default is \
+                     the secret of this user in ~/.kontiki.key, and \"secret\": false turns it off"
                 )
             }
             Verdict::Open => format!("too few nodes have answered: {problems}"),

@@ -62,7 +62,12 @@ impl Gate {
         Gate {
             mailbox: Arc::clone(mailbox),
             config: config.clone(),
-            server: ServerConfig { cluster_name, access: settings.remote_clients, link },
+            server: ServerConfig {
+                cluster_name,
+                has_own_secret: settings.secret.is_some(),
+                access: settings.remote_clients,
+                link,
+            },
             is_restored,
             inputs: crossbeam_channel::unbounded(),
             queued_bytes: Arc::default(),

@@ -234,6 +234,9 @@ pub(super) fn hello(feed: &mut Feed<'_>) -> Message {
         bootstrap_by_majority: feed.flag(),
         // Taking further bytes would change the meaning of the stored inputs.
         forbids_bootstrap: voters & 1 == 1,
+        awaits_request: voters & 16 == 16,
+        has_request: voters & 32 == 32,
+        is_volatile: voters & 64 == 64,
         has_machine: (voters & 2 == 2).then_some(voters & 4 == 4),
         initial_state: (voters & 8 == 8).then_some(voters),
     };

@@ -34,7 +34,8 @@ impl SimWorld {
         if !self.servers.contains_key(&node) {
             let (access, link) =
                 (Some(RemoteAccess::All), self.link_settings(self.nodes[node].starts));
-            let config = ServerConfig { cluster_name: String::new(), access, link };
+            let config =
+                ServerConfig { cluster_name: String::new(), has_own_secret: true, access, link };
             let server = Server::new(config, seed_from(self.rng.number()));
             let (thread, calls) = (SimThread::new(), BTreeMap::new());
             self.servers.insert(node, ServerThread { server, thread, calls, time, busy_until: 0 });

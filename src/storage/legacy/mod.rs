@@ -1,6 +1,7 @@
-//! The files of the first release. All later ones have written the current format.
+//! The files of the first release. All later ones have written the current format, but lack fields of
+//! higher feature levels.
 //!
-//! A node does not open these files. It asks the operator to convert them with `migrate`.
+//! A node does not open the files of the first release. It asks the operator to convert them with `migrate`.
 
 pub(crate) mod migrate;
 
@@ -13,6 +14,11 @@ const FIRST_RELEASE_VERSION: u32 = 3;
 /// Returns whether `migrate` converts the files of this format version.
 pub(super) fn is_convertible(version: u32) -> bool {
     version == FIRST_RELEASE_VERSION
+}
+
+/// Returns whether all members can read `Membership::token_base`.
+pub(super) fn has_token_base(feature_level: u32) -> bool {
+    feature_level >= 5
 }
 
 /// Creates the error for a directory of the first release.

@@ -1,6 +1,6 @@
 //! True and false hints that the port of a member is closed.
 
-use super::detector::{TIMEOUT, all_up, is_up, liveness_changes_of, wait_for_liveness};
+use super::detector::{TIMEOUT, all_up, is_up, liveness_changes_of, suspects};
 use super::world::{MS, Plan, World};
 use crate::types::ids::NodeInstance;
 
@@ -13,19 +13,28 @@ fn hint(world: &mut World, at: usize, (about, instance): (usize, NodeInstance)) 
     world.step(at, |protocol, now| protocol.port_closed(address, instance, now));
 }
 
+/// A firewall that reloads rejects the datagrams of a running member.
 #[test]
-fn a_hint_replaces_the_timeout_for_a_follower_and_for_the_leader() {
+fn a_hint_makes_a_member_suspected_and_never_shortens_its_timeout() {
+    let (mut world, leader) = all_up(Plan::voters(3));
+    let follower = (leader + 1) % 3;
+    let (about, before) =
+        ((follower, instance(&world, follower)), liveness_changes_of(&world, leader, follower));
+    world.run_for(100 * MS);
+    world.isolate(&[follower]);
+    world.run_for(5 * MS);
+    hint(&mut world, leader, about);
+    assert!(suspects(&world, leader, about.1.node_id));
+    world.run_for(TIMEOUT / 2);
+    world.network.restore_all_links();
+    world.run_for(1_000 * MS);
+    assert!(!suspects(&world, leader, about.1.node_id));
+    assert_eq!(liveness_changes_of(&world, leader, follower), before);
+}
+
+#[test]
+fn a_hint_about_the_leader_replaces_the_election_timeout() {
     for seed in 0..10 {
-        let (mut world, leader) = all_up(Plan::voters(5).seed(seed));
-        let follower = (leader + 1) % 5;
-        for dead in [follower, leader] {
-            let about = (dead, instance(&world, dead));
-            world.crash(dead);
-            (0..5).for_each(|at| hint(&mut world, at, about));
-            let time = wait_for_liveness(&mut world, dead, false);
-            // The new leader gets its own hint only from a real host.
-            assert!(dead == leader || time < TIMEOUT / 4, "{time} µs with seed {seed}");
-        }
         let (mut world, leader) = all_up(Plan::voters(3).seed(seed));
         let (about, term) =
             ((leader, instance(&world, leader)), world.protocol(leader).raft().term());

@@ -74,7 +74,7 @@ pub(super) fn silent_for(world: &World, leader: usize, member: usize) -> u64 {
 
 pub(super) fn suspects(world: &World, at: usize, member: NodeId) -> bool {
     let now = world.clock(at);
-    world.protocol(at).suspicions(now)(member).is_some_and(|period| period.contains(&now))
+    world.protocol(at).suspicions(now)(member).is_some_and(|at| at <= now)
 }
 
 #[test]
@@ -98,8 +98,7 @@ fn a_failure_is_agreed_in_time() {
     assert!(one.ends_with(&other) || other.ends_with(&one), "{one:?} {other:?}");
 }
 
-/// A leader that is isolated with a minority of the voters declares no member down, and suspects
-/// none.
+/// A leader that is isolated with a minority of the voters declares no member down.
 #[test]
 fn an_isolated_leader_declares_no_member_down() {
     let (mut world, leader) = all_up(Plan::voters(5));
@@ -111,8 +110,6 @@ fn an_isolated_leader_declares_no_member_down() {
         before,
         "the leader appended an entry"
     );
-    let other = world.nodes[(leader + 2) % 5].node_id;
-    assert!(!suspects(&world, leader, other));
     world.network.restore_all_links();
     world.run_until(10_000 * MS, "all to be up", |world| {
         (0..5).all(|member| is_up(world, leader, member) == Some(true))

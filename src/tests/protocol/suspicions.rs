@@ -21,7 +21,7 @@ fn a_follower_knows_in_advance_when_it_will_suspect_its_leader() {
     let now = world.clock(follower);
     let suspicion = world.protocol(follower).suspicions(now)(world.nodes[leader].node_id);
     let suspicion = suspicion.expect("the follower has a leader");
-    assert!(!suspicion.contains(&now) && suspicion.contains(&now.plus(76 * MS)));
+    assert!(now < suspicion && suspicion <= now.plus(76 * MS));
 }
 
 /// The heartbeat intervals differ while a new config is rolled out.
@@ -69,30 +69,25 @@ fn a_silent_member_is_suspected() {
     assert!(suspected > 100, "{suspected} ms");
 }
 
-/// A node that has had no contact with a majority for longer than the failure timeout is isolated.
-/// It no longer suspects any member, even if it is still a leader or follower for a while.
+/// Without a majority, no member is marked down. The suspicion is then the only sign of the failure.
 #[test]
-fn an_isolated_node_suspects_no_member() {
-    let (mut world, leader) = all_up(Plan::voters(3).learners(4));
-    (0..7).for_each(|node_index| world.isolate(&[node_index]));
-    let start = world.now;
-    let mut late = 0;
-    for _ in 0..400 {
-        world.run_for(MS);
-        for node_index in 0..7 {
-            let suspects_any = !suspected_by(&world, node_index).is_empty();
-            match world.now - start {
-                ..40_000 => assert!(!suspects_any, "node {node_index} suspects a member too early"),
-                80_000..115_000 => assert!(suspects_any, "node {node_index} suspects no member"),
-                201_000.. => {
-                    assert!(!suspects_any, "node {node_index} is isolated but suspects a member");
-                    late += u64::from(world.protocol(node_index).raft().leader().is_some());
+fn survivors_without_a_majority_suspect_exactly_the_silent_members() {
+    for (voters, survivors) in [(2, 1), (3, 1), (5, 2)] {
+        for first in 0..voters {
+            let (mut world, _) = all_up(Plan::voters(voters).learners(1));
+            let mut dead = Vec::from_iter((survivors..voters).map(|n| (first + n) % voters));
+            dead.sort();
+            dead.iter().for_each(|node| world.crash(*node));
+            world.run_for(2_500 * MS);
+            for _ in 0..100 {
+                world.run_for(100 * MS);
+                for survivor in (0..=voters).filter(|node| !dead.contains(node)) {
+                    assert_eq!(suspected_by(&world, survivor), dead, "{survivor} of {voters}");
+                    assert_eq!(is_up(&world, survivor, dead[0]), Some(true));
                 }
-                _ => {}
             }
         }
     }
-    assert!(world.leaders() != [leader] && late > 100, "{late}");
 }
 
 /// The system holds datagrams to a host that is switched off. With a long timeout, probes would

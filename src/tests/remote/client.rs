@@ -211,7 +211,7 @@ fn a_restored_cluster_gets_the_reads_and_the_unsent_commands() {
     let _unsent = world.request(2, HOUR);
     world.nodes = World::new(1).nodes;
     world.nodes[0].host.pong.commit_index = 3;
-    world.nodes[0].host.pong.cluster = Some(ClusterId(2));
+    world.nodes[0].host.pong.cluster = Some(ClusterId(1).restored(2));
     world.run(SECOND);
     world.assert_outcome(&sent, UNKNOWN);
     assert_eq!((world.nodes[0].values(), world.nodes[0].requests().count()), (vec!["2".into()], 2));

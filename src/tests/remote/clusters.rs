@@ -7,7 +7,7 @@ fn split(world: &mut World, is_reported: bool) {
     world.elect(1);
     let pong = &mut world.nodes[0].host.pong;
     (pong.standing, pong.voters) = (Standing::Leader, vec![target(0)]);
-    (pong.cluster, pong.is_split) = (Some(ClusterId(2)), is_reported);
+    (pong.cluster, pong.is_split) = (Some(ClusterId(2 << 60)), is_reported);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_running_client_waits_for_its_cluster_while_only_a_second_one_answers() {
         world.run(SECOND);
         let calls = [world.request(1, 20 * SECOND), world.request(2, HOUR)];
         world.run(30 * SECOND);
-        world.assert_outcome(&calls[0], "the cluster is split");
+        world.assert_outcome(&calls[0], "no longer have the cluster of this client");
         world.cut_off(1..3, false);
         world.run(SECOND);
         assert_eq!([0, 1].map(|node| world.nodes[node].values().len()), [0, 1]);

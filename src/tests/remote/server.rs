@@ -9,7 +9,8 @@ use super::*;
 fn without_a_secret_or_the_key_only_loopback_is_served() {
     let served = |access, has_secret: bool| {
         let link = LinkSettings { secrets: has_secret.then(test_keyring), ..link() };
-        let config = ServerConfig { cluster_name: String::new(), access, link };
+        let config =
+            ServerConfig { cluster_name: String::new(), has_own_secret: true, access, link };
         ["127.0.0.2:1", "[::ffff:127.0.0.1]:1", "10.0.0.1:1"]
             .map(|from| config.serves(from.parse().expect("an address")))
     };

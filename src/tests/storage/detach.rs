@@ -64,16 +64,16 @@ fn the_new_node_replaces_the_members_and_keeps_the_commands() {
     let before = commands(&state.log);
     let new = detach(state, "copy", None, [77, 88]).expect("the node was a member");
     assert_eq!(commands(&new.log), before);
-    assert_eq!((new.node_id, new.hard.cluster), (NodeId(88), Some(ClusterId(77))));
+    assert_eq!((new.node_id, new.hard.cluster), (NodeId(88), Some(ClusterId(1).restored(77))));
     let members = new.members().expect("the new members").1.clone();
-    assert_eq!((members.cluster, members.versions), (ClusterId(77), versions));
+    assert_eq!((members.cluster, members.versions), (ClusterId(1).restored(77), versions));
     let expected = Member { name: "copy".to_string(), node_id: Some(NodeId(88)), ..member(3) };
     assert_eq!(members.members, [expected]);
     let clusters = new.log.from(Index(1)).filter_map(|(_, entry)| match &entry.payload {
         Payload::Internal(InternalEntry::Members(members)) => Some(members.cluster),
         _ => None,
     });
-    assert_eq!(clusters.collect::<Vec<_>>(), [ClusterId(77); 2 + 5]);
+    assert_eq!(clusters.collect::<Vec<_>>(), [ClusterId(1).restored(77); 2 + 5]);
     assert!(detach(PersistedState::empty(NodeId(3)), "copy", None, [77, 88]).is_none());
 }
 
@@ -239,7 +239,11 @@ fn the_ids_of_an_export_are_replaced_once_despite_a_crash() {
         let is_done = renew_ids(&files, "copy", &address(), [10, 11], RESTORE).is_ok();
         files.crash(&mut |choices| rng.between(0, choices - 1));
         let cluster = start(&files, [20, 21]);
-        assert!(cluster == ClusterId(10) || cluster == ClusterId(20) && !is_done, "{cluster}");
+        assert!(
+            cluster == ClusterId(1).restored(10)
+                || cluster == ClusterId(1).restored(20) && !is_done,
+            "{cluster}"
+        );
         assert_eq!(start(&files, [30, 31]), cluster, "seed {seed}");
         let names = files.list().expect("the disk works");
         assert!(!names.iter().any(|name| name.starts_with("restoring")), "{names:?}");
@@ -264,7 +268,7 @@ fn an_export_stays_intact_if_the_disk_is_full() {
     renew_ids(&files, "copy", &address(), [10, 11], RESTORE).expect_err("the disk is full");
     assert!(contents() == before, "{:?}", files.list());
     files.set_size_limit(None);
-    assert_eq!(start(&files, [20, 21]), ClusterId(20));
+    assert_eq!(start(&files, [20, 21]), ClusterId(1).restored(20));
 }
 
 /// Exports of other versions of the library may have more segments than their copies.
@@ -281,7 +285,7 @@ fn all_segments_of_an_export_are_replaced() {
     wal.sync().expect("written");
     storage::mark_export(&files).expect("written");
     assert!(files.content("log-3").is_some());
-    assert_eq!(start(&files, [10, 11]), ClusterId(10));
+    assert_eq!(start(&files, [10, 11]), ClusterId(1).restored(10));
     assert!(files.content("log-3").is_none());
 }
 

@@ -15,8 +15,10 @@
 //!                           tags, if bit 4 is set
 //!                        8  Tick     n time in microseconds
 //!                        9  Restored  n Unix time in microseconds; from feature level 3 on
-//!   membership   8 cluster id, n feature level, plus 2^32 if it has a time, n program version
+//!   membership   8 cluster id, n feature level, plus 2^32 if it has a time and 2^33 if it has a token
+//!                  base, n program version
 //!                n Unix time of the creation in microseconds; never 0, and from feature level 4 on
+//!                n token base; never 0, and from feature level 5 on
 //!                n count, then each member, sorted by name, with unique node ids
 //!                n count, then each former member, with a node id
 //!                history
@@ -74,6 +76,7 @@ const LIVENESS_HAS_TAGS: u8 = 0b1_0000;
 const LIVENESS_HAS_STOPPED: u8 = 0b10_0000;
 
 const MEMBERSHIP_HAS_TIME: u64 = 1 << 32;
+const MEMBERSHIP_HAS_TOKEN_BASE: u64 = 1 << 33;
 
 const MEMBER_IS_VOTER: u8 = 0b001;
 const MEMBER_IS_PROMOTING: u8 = 0b010;
@@ -267,12 +270,15 @@ pub fn take_name<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
 pub fn put_membership(membership: &Membership, out: &mut Vec<u8>) {
     assert!(membership.is_valid(), "an invalid membership: {membership:?}");
     out.extend_from_slice(&membership.cluster.0.to_le_bytes());
-    let has_time = if membership.created_us == 0 { 0 } else { MEMBERSHIP_HAS_TIME };
-    put_varint(out, u64::from(membership.versions.features) | has_time);
+    let optional = [
+        (MEMBERSHIP_HAS_TIME, membership.created_us),
+        (MEMBERSHIP_HAS_TOKEN_BASE, membership.token_base),
+    ];
+    let present = optional.into_iter().filter(|(_, number)| *number != 0);
+    let flags: u64 = present.clone().map(|(flag, _)| flag).sum();
+    put_varint(out, u64::from(membership.versions.features) | flags);
     put_varint(out, membership.versions.program.into());
-    if has_time != 0 {
-        put_varint(out, membership.created_us);
-    }
+    present.for_each(|(_, number)| put_varint(out, number));
     put_varint(out, membership.members.len() as u64);
     for member in &membership.members {
         put_member(member, out);
@@ -342,12 +348,14 @@ pub fn take_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeErro
     let cluster = ClusterId(reader.u64()?);
     let version = |number: u64| u32::try_from(number).map_err(|_| DecodeError::Malformed);
     let head = reader.varint()?;
-    let features = version(head & !MEMBERSHIP_HAS_TIME)?;
+    let features = version(head & !(MEMBERSHIP_HAS_TIME | MEMBERSHIP_HAS_TOKEN_BASE))?;
     let versions = ClusterVersions { features, program: version(reader.varint()?)? };
-    let created_us = match head & MEMBERSHIP_HAS_TIME {
-        0 => 0,
-        _ => Some(reader.varint()?).filter(|it| *it != 0).ok_or(DecodeError::Malformed)?,
+    let mut optional = |flag: u64| match head & flag {
+        0 => Ok(0),
+        _ => Some(reader.varint()?).filter(|it| *it != 0).ok_or(DecodeError::Malformed),
     };
+    let created_us = optional(MEMBERSHIP_HAS_TIME)?;
+    let token_base = optional(MEMBERSHIP_HAS_TOKEN_BASE)?;
     let count = reader.count(MAX_MEMBERS)?;
     let mut members = Vec::with_capacity(count);
     for _ in 0..count {
@@ -365,7 +373,8 @@ pub fn take_membership(reader: &mut Reader<'_>) -> Result<Membership, DecodeErro
         }
     }
     let history = take_history(reader)?;
-    let membership = Membership { cluster, versions, created_us, members, removed, history };
+    let membership =
+        Membership { cluster, versions, created_us, token_base, members, removed, history };
     if membership.is_valid() { Ok(membership) } else { Err(DecodeError::Malformed) }
 }
 

@@ -76,6 +76,10 @@ pub struct Membership {
     /// The Unix time of the bootstrap or the restore, in microseconds. It is 0 if the cluster had a
     /// feature level below 4 then.
     pub created_us: u64,
+    /// The difference between a fencing token and its index: the time of the last restore at feature
+    /// level 5 or later, or 0. A cluster appends less than one entry per microsecond, so each token after
+    /// a restore exceeds all tokens before it.
+    pub token_base: u64,
     /// The members, in order of name. Each name occurs once.
     pub members: Vec<Member>,
     /// The last former members, the oldest one first. They are notified of their removal, and do
@@ -171,6 +175,7 @@ impl Membership {
             cluster,
             versions: ClusterVersions::default(),
             created_us: 0,
+            token_base: 0,
             members,
             removed: Vec::new(),
             history: ConfChangeHistory::default(),

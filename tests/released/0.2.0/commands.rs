@@ -187,8 +187,10 @@ fn status_and_members() {
         site.run("wait rejoined b --timeout 60", 0);
         site.run("wait leader", 0);
         until("a transfer", || site.succeeds("transfer a"));
-        assert!(site.run("metrics", 0).contains("\nkontiki_ready{node=\"b\""));
-        assert!(!site.run("metrics a", 0).contains("\nkontiki_ready{node=\"b\""));
+        let is_of_b =
+            |line: &str| line.starts_with("kontiki_ready{") && line.contains("node=\"b\"");
+        assert!(site.run("metrics", 0).lines().any(is_of_b));
+        assert!(!site.run("metrics a", 0).lines().any(is_of_b));
         let mut status = Value::Null;
         until("a ready node", || {
             status = site.first_lines("status --watch --json", 1)[0]["a"].take();

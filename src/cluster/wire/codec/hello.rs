@@ -22,6 +22,9 @@
 //!    12  machine kind  UTF-8
 //!    13  led voter     UTF-8
 //!    14  initial state 8 digest
+//!    15  on request    no content; present if `awaits_request` is true
+//!    16  has request   no content; present if `has_request` is true
+//!    17  volatile      no content; present if `is_volatile` is true
 //! ```
 //!
 //! A later version can add extensions with new tags. Unknown extensions are skipped, and missing
@@ -52,6 +55,9 @@ const RETURN: u64 = 11;
 const MACHINE_KIND: u64 = 12;
 const LEADER: u64 = 13;
 const INITIAL_STATE: u64 = 14;
+const AWAITS_REQUEST: u64 = 15;
+const HAS_REQUEST: u64 = 16;
+const VOLATILE: u64 = 17;
 
 /// Maximum number of extensions.
 const MAX_EXTENSIONS: usize = 64;
@@ -100,6 +106,9 @@ pub(super) fn put_hello(hello: &Hello, out: &mut Vec<u8>) {
         (MACHINE_KIND, hello.machine_kind.as_ref().map(String::as_bytes)),
         (LEADER, hello.led_voter.as_ref().map(String::as_bytes)),
         (INITIAL_STATE, initial_state.as_ref().map(|digest| &digest[..])),
+        (AWAITS_REQUEST, hello.settings.awaits_request.then_some(&[][..])),
+        (HAS_REQUEST, hello.settings.has_request.then_some(&[][..])),
+        (VOLATILE, hello.settings.is_volatile.then_some(&[][..])),
     ];
     let present = || extensions.iter().filter_map(|(tag, bytes)| Some((*tag, (*bytes)?)));
     put_varint(out, present().count() as u64);
@@ -147,6 +156,9 @@ pub(super) fn take_hello(from: &mut Reader<'_>) -> Result<Hello, DecodeError> {
             MACHINE_KIND => hello.machine_kind = Some(take_text(&mut extension, MAX_KIND_BYTES)?),
             LEADER => hello.led_voter = Some(take_text(&mut extension, MAX_NAME_BYTES)?),
             INITIAL_STATE => hello.settings.initial_state = Some(extension.u64()?),
+            AWAITS_REQUEST => hello.settings.awaits_request = true,
+            HAS_REQUEST => hello.settings.has_request = true,
+            VOLATILE => hello.settings.is_volatile = true,
             _ => continue,
         }
         extension.finish()?;

@@ -122,7 +122,7 @@ const CHANGE_PERMITTED: u8 = 2;
 const CHANGE_UNKNOWN: u8 = 3;
 
 /// A `ConfChangeOutcome::Refused` is encoded as the position of its reason in this list.
-const REFUSAL_REASONS: [ConfChangeError; 14] = [
+const REFUSAL_REASONS: [ConfChangeError; 15] = [
     ConfChangeError::AlreadyMember,
     ConfChangeError::UnknownName,
     ConfChangeError::AnotherChange,
@@ -137,6 +137,7 @@ const REFUSAL_REASONS: [ConfChangeError; 14] = [
     ConfChangeError::NotTakenOver,
     ConfChangeError::OldVersion,
     ConfChangeError::NoMachine,
+    ConfChangeError::Volatile,
 ];
 
 const OUTCOME_MATCHED: u8 = 0;

@@ -115,7 +115,8 @@ pub(super) fn take_membership(reader: &mut Reader<'_>) -> Result<Membership, Dec
     let removed = (0..count).map(|_| take_former(reader)).collect::<Result<_, _>>()?;
     let versions = ClusterVersions { features: 1, program: 0 };
     let history = ConfChangeHistory::default();
-    let membership = Membership { cluster, versions, created_us: 0, members, removed, history };
+    let membership =
+        Membership { cluster, versions, created_us: 0, token_base: 0, members, removed, history };
     if membership.is_valid() { Ok(membership) } else { Err(DecodeError::Malformed) }
 }
 
