@@ -4,38 +4,24 @@
 #![cfg(target_os = "linux")]
 
 mod common;
+#[path = "children/load.rs"]
+#[allow(dead_code)] // only the child process runs the program
+mod load;
 
 use std::alloc::System;
-use std::collections::VecDeque;
+use std::fs;
 use std::process::Command;
-use std::{env, fs};
 
+use common::ClusterBuilder;
+use common::child::child_in;
+use common::program::has_strace;
 use common::single::FnStateMachine;
-use common::skipped::skipped;
-use common::{ClusterBuilder, wait_reply};
-use kontiki::{Entry, Fatal, Pending, Replicated, Request};
+use kontiki::{Entry, Fatal, Replicated};
+use load::{Load, commit};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
-
-/// Environment variable with the number of outstanding requests and the value size. If it is set,
-/// this program only commits values.
-const LOAD: &str = "KONTIKI_COUNTS_LOAD";
-
-/// Number of outstanding requests, and size of a value in bytes.
-#[derive(Clone, Copy, Debug)]
-struct Load {
-    outstanding: usize,
-    size: usize,
-}
-
-impl Load {
-    /// Number of commits per measurement.
-    fn commits(self) -> u64 {
-        if self.outstanding < 64 { 3_000 } else { 400_000 * 64 / self.size as u64 }
-    }
-}
 
 /// Returns the number of datagrams sent on this machine. Other programs are included.
 fn datagrams() -> u64 {
@@ -67,31 +53,6 @@ struct Cost {
     reallocations: f64,
 }
 
-/// Commits this number of values through the leader, with a constant number of outstanding
-/// requests.
-fn commit(cluster: &common::Cluster, load: Load, commits: u64) {
-    let leader = cluster.node(cluster.wait_leader());
-    // The values are bytes, because without optimization, encoding JSON would take longer than
-    // everything else. A typed state machine decodes them as a number.
-    let value = format!("1{}", " ".repeat(load.size - 1)).into_bytes();
-    let mut open: VecDeque<Pending> = VecDeque::with_capacity(load.outstanding);
-    let mut sent = 0;
-    while sent < commits || !open.is_empty() {
-        while sent < commits && open.len() < load.outstanding {
-            open.push_back(leader.client_request(Request::bytes(&value)).expect("accepted"));
-            sent += 1;
-        }
-        if let Some(mut first) = open.pop_front() {
-            wait_reply("a value", &mut first).expect("committed");
-        }
-        while let Some(next) = open.front_mut()
-            && next.try_reply().expect("committed").is_some()
-        {
-            open.pop_front();
-        }
-    }
-}
-
 fn cost(builder: ClusterBuilder, load: Load) -> Cost {
     let cluster = builder.start();
     // Warm up until the logs have their final length.
@@ -109,36 +70,19 @@ fn cost(builder: ClusterBuilder, load: Load) -> Cost {
     }
 }
 
-/// Not a test. If the environment variable is set, commits values and returns.
-#[test]
-fn a_load() {
-    let Ok(text) = env::var(LOAD) else { return };
-    let numbers: Vec<usize> = text.split(' ').map(|text| text.parse().expect("a number")).collect();
-    let [outstanding, size] = numbers[..] else { panic!("expected two numbers: {text}") };
-    let load = Load { outstanding, size };
-    commit(&ClusterBuilder::voters(3).start(), load, load.commits());
-}
-
 /// Returns the number of system calls per commit, measured with `strace`. Returns `None` if this is
 /// not possible.
 fn system_calls(load: Load) -> Option<f64> {
-    let folder = common::temp_dir::TempDir::new();
-    let table = folder.path().join("table");
-    let traced = Command::new("strace")
-        .args(["--follow-forks", "--summary-only", "--output"])
-        .arg(&table)
-        .arg(env::current_exe().expect("the path of this program"))
-        .args(["--exact", "a_load"])
-        .env(LOAD, format!("{} {}", load.outstanding, load.size))
-        .output();
-    let Ok(output) = traced else {
-        skipped("strace is not installed");
-        return None;
-    };
-    if !output.status.success() {
-        skipped(&format!("strace cannot trace processes here: {:?}", output.status));
+    if !has_strace() {
         return None;
     }
+    let folder = common::temp_dir::TempDir::new();
+    let table = folder.path().join("table");
+    let mut strace = Command::new("strace");
+    strace.args(["--follow-forks", "--summary-only", "--output"]).arg(&table);
+    child_in(&mut strace, "load").args([load.outstanding, load.size].map(|it| it.to_string()));
+    let output = strace.output().expect("strace is installed");
+    assert!(output.status.success(), "{output:?}");
     let table = fs::read_to_string(table).expect("the output of strace");
     let total = table.lines().rev().find(|line| line.ends_with("total")).expect("the last line");
     let calls: f64 =

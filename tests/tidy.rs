@@ -117,10 +117,10 @@ fn protocol_is_deterministic() {
         found.retain(|line| !line.ends_with("use std::sync::Arc;"));
         assert!(found.is_empty(), "{module} is not deterministic:\n{}", found.join("\n"));
     }
-    let mut found = lines_with("src/shared/claimant", &impure);
+    let mut found = lines_with("src/shared/protocol", &impure);
     // The program feeds the watchdog without a lock.
     found.retain(|line| !line.ends_with("use std::sync::Arc;") && !line.contains("terms.rs"));
-    found.extend(lines_with("src/shared/claimant", &["monotonic_time", "Connection"]));
+    found.extend(lines_with("src/shared/protocol", &["monotonic_time", "Requester"]));
     found.extend(lines_with("src/remote", &impure));
     let values = ["use std::net::SocketAddr;", "use std::time::Duration;"];
     found.retain(|line| !values.iter().any(|value| line.ends_with(value)));
@@ -150,8 +150,9 @@ fn only_one_module_calls_the_logger() {
 }
 
 /// The folders of `src` that contain the product.
-const PRODUCT_FOLDERS: [&str; 11] = [
+const PRODUCT_FOLDERS: [&str; 12] = [
     "api",
+    "client",
     "cluster",
     "engine",
     "raft",
@@ -190,6 +191,38 @@ fn folders_use_only_what_they_declare() {
     };
     let circles = imports::circles(PRODUCT_FOLDERS.into_iter().chain(["sim"]).map(rule).collect());
     assert!(circles.is_empty(), "these folders may use each other: {circles:?}");
+}
+
+/// The paths of the public API have no folder, so each path with one is private.
+#[test]
+fn shared_uses_only_the_public_api_and_the_client() {
+    let private = PRODUCT_FOLDERS.into_iter().filter(|folder| *folder != "client");
+    let paths = Vec::from_iter(private.map(|folder| format!("{folder}::")));
+    let names_folder = |line: &String| {
+        line.split_once("crate::").is_some_and(|(_, path)| {
+            let path = path.strip_prefix('{').map_or(vec![path], |all| all.split(", ").collect());
+            path.iter().any(|path| paths.iter().any(|folder| path.starts_with(folder)))
+        })
+    };
+    let mut found = lines_with("src/shared", &["crate::", "super::super"]);
+    found.retain(|line| names_folder(line) || line.contains("super::super"));
+    assert_eq!(found, [""; 0], "use the public API, or add this to `client`");
+}
+
+#[test]
+fn no_type_name_of_the_library_has_three_meanings() {
+    let mut files: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
+    for (path, text) in library_sources() {
+        for line in text.lines().filter(|line| !line.starts_with(' ')) {
+            let mut words = line.split([' ', '<', '(', ';', ':']);
+            if words.any(|word| ["struct", "enum", "type", "trait"].contains(&word)) {
+                files.entry(words.next().expect("a name").into()).or_default().push(path.clone());
+            }
+        }
+    }
+    assert!(files.len() > 500, "found only {} types", files.len());
+    files.retain(|_, files| files.len() > 2);
+    assert!(files.is_empty(), "{files:#?}");
 }
 
 /// Returns whether a line compares a feature level with a number, or names an old format. A
@@ -231,7 +264,7 @@ fn only_legacy_modules_know_old_formats() {
 /// `Instant` stops while the machine is suspended, so an owner would outlast its lease.
 #[test]
 fn the_deadlines_of_claims_do_not_use_instant() {
-    let is_for_timeouts = |line: &String| line.contains("connection.rs");
+    let is_for_timeouts = |line: &String| line.contains("requester.rs");
     assert!(lines_with("src/shared", &["Instant"]).iter().all(is_for_timeouts));
 }
 
@@ -274,12 +307,17 @@ fn imports_have_no_circles() {
     assert!(circles.is_empty(), "these modules use each other: {circles:#?}");
 }
 
-fn library_imports() -> imports::Imports {
+/// Returns the code of each file of the library.
+fn library_sources() -> BTreeMap<PathBuf, String> {
     // The compiler limits the program to the public API.
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/bin");
     let is_library = |path: &Path| !is_test(path) && !path.starts_with(&program);
     let files = sources("src").into_iter().filter(|(path, _)| is_library(path));
-    let found = imports::imports(&files.map(|(path, text)| (path, code(&text))).collect());
+    files.map(|(path, text)| (path, code(&text))).collect()
+}
+
+fn library_imports() -> imports::Imports {
+    let found = imports::imports(&library_sources());
     assert!(found.len() > 100, "found only these modules: {found:?}");
     found
 }

@@ -78,10 +78,11 @@ class RaftNode(Generic[State_co]):
         _runtime.current().running.add(self)
 
     def stop(self) -> None:
-        """Releases the claims, waits up to 3 s for pending commands, and stops the node.
+        """Ends the claims, waits up to 3 s for pending commands, and stops the node.
 
-        It remains a member, and a leader first hands over. Raises `CloseError` afterwards if
-        commands have remained, or have failed unread.
+        A lock or a shard that is still held ends as after a failure, because it may be in use.
+        The node remains a member, and a leader first hands over. Raises `CloseError` afterwards
+        if commands have remained, or have failed unread.
         """
         try:
             self._node.stop()
@@ -143,8 +144,9 @@ class Remote:
         self.ready(timeout).wait()
 
     def close(self, timeout: float = CLOSE_SECONDS) -> None:
-        """Refuses new requests, releases the claims, and waits for pending commands.
+        """Refuses new requests, ends the claims, and waits for pending commands.
 
+        A lock or a shard that is still held ends with its lease, because it may be in use.
         Raises `CloseError` if some remain after `timeout` seconds, or have failed unread.
         """
         closing = self._close(timeout)

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki::Request;
-use kontiki::bindings::{Output, WriteKind, send_to_node, send_to_remote};
+use kontiki::client::{Output, Tracking, WriteKind};
+use kontiki::{Endpoint, Request};
 use parking_lot::Mutex;
 use pyo3::prelude::*;
 use serde::de::IgnoredAny;
@@ -87,13 +87,12 @@ impl Method {
         if let Some(timeout) = self.timeout {
             request = request.within(timeout);
         }
+        let tracking = Tracking::Write(self.write_kind);
         Ok(match &self.cluster {
-            Cluster::Node(node) => {
-                call(send_to_node(node.get().node()?, request, self.write_kind))?
-            }
+            Cluster::Node(node) => call(node.get().node()?.handle().send(request, tracking))?,
             Cluster::Remote(remote) => {
                 let remote = remote.get();
-                let pending = send_to_remote(remote.client()?, request, self.write_kind);
+                let pending = remote.client()?.handle().send(request, tracking);
                 call(pending)?.keeping(&remote.keep_open)
             }
         })

@@ -1,7 +1,8 @@
 //! Nodes and requests.
 
-use kontiki::bindings::{self, END_LIMIT};
+use kontiki::client::END_LIMIT;
 use kontiki::shared::Shared;
+use kontiki::{Endpoint, bindings};
 use kontiki::{Pending, RaftNode, RequestError, Status};
 use pyo3::prelude::*;
 use serde_json::{Value, json};
@@ -143,7 +144,7 @@ impl Node {
 
     fn stop(&self, py: Python<'_>) -> Result<(), Failure> {
         let node = self.node()?;
-        Ok(py.detach(|| bindings::stop(node, END_LIMIT))?)
+        Ok(py.detach(|| node.handle().end(END_LIMIT))?)
     }
 
     fn send(&self, request: Request) -> Result<Call, Failure> {

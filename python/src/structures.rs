@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kontiki::bindings::earlier_commands;
 use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Structure, Versioned};
 use kontiki::shared::{JobState, ListedJob};
 use pyo3::prelude::*;
@@ -196,7 +195,7 @@ impl Structures {
 
     /// Like `flush`, but leaves the failures to a later call.
     fn earlier_commands(&self) -> Sent {
-        self.json(earlier_commands(self.client()?))
+        self.json(self.client()?.earlier_commands())
     }
 
     fn list(&self) -> Sent {

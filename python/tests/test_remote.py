@@ -276,7 +276,7 @@ push(kept)
         assert SharedClient(node).queue("jobs").waiting().wait() == 10
 
 
-def test_the_exit_releases_claims_even_if_a_daemon_thread_has_them(shared, run):
+def test_the_exit_releases_jobs_but_no_lock_that_a_daemon_thread_has(shared, run):
     shared.queue("jobs").push(1).wait()
     hold = "kept = open_shared(); kept.lock('work').acquire().wait()\n"
     assert run(hold + "job = kept.queue('jobs').take().wait()") == (0, "")
@@ -289,7 +289,7 @@ guard = open_shared().lock("work").acquire().wait()
 threading.Thread(target=work, args=[guard], daemon=True).start()
 """
     assert run(work) == (0, "")
-    assert shared.lock("work").owner().wait() is None
+    assert shared.lock("work").owner().wait() is not None
 
 
 def test_the_exit_warns_once_for_each_client_that_gives_up_and_waits_for_all_at_once(run):

@@ -224,3 +224,12 @@ def test_a_command_cannot_wait_for_its_own_node():
     with node, pytest.raises(RequestError) as error:
         Client(node).outer().wait()
     assert error.value.kind == "in_callback"
+
+
+def test_a_loop_that_drops_its_results_waits_for_room_without_the_gil():
+    config = Config.local(["a"]).replace(request_timeout_ms=600_000)
+    with RaftNode(config, "a", Stock) as node:
+        stock = Client(node)
+        for _ in range(100_000):
+            stock.add("nails")
+        assert stock.add("nails").wait() == 100_001

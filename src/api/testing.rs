@@ -11,7 +11,7 @@ use crate::types::encoding::output::Output;
 use super::config::Config;
 #[cfg(test)]
 use super::{
-    client::RawReply,
+    reply::RawReply,
     status::{Role, Status, StatusDetails},
 };
 

@@ -12,6 +12,8 @@ use crate::types::encoding::output::Output;
 /// it again only after this topic has changed. So idle watches do not slow down commands, unlike
 /// the functions of [`Client::wait_until`](crate::Client::wait_until).
 ///
+/// Watches with equal queries can get the result of one call, and equal answers share their memory.
+///
 /// ```
 /// use kontiki::{BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated, Topic, Watch};
 /// use serde_json::Value;
@@ -71,7 +73,18 @@ impl Watch {
 
 /// Identifies a part of the state for which a [`Watch`] can wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Topic(u64);
+pub struct Topic(pub(crate) TopicKind);
+
+/// An extension also reports about itself with topics, because they pass a state machine that wraps it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum TopicKind {
+    Hash(u64),
+    /// Its `next_tick` in milliseconds.
+    NextTick(u64),
+    NoTick,
+    /// Its size in bytes.
+    Size(u64),
+}
 
 impl Topic {
     /// Creates the topic of any value, such as a key. Values with the same hash share their topic,
@@ -79,6 +92,12 @@ impl Topic {
     pub fn new(value: impl Hash) -> Topic {
         let mut hasher = DefaultHasher::new();
         value.hash(&mut hasher);
-        Topic(hasher.finish())
+        Topic(TopicKind::Hash(hasher.finish()))
+    }
+
+    /// Returns the topics with which an extension describes itself after each change and each tick.
+    pub(crate) fn report(next_tick_ms: Option<u64>, bytes: usize) -> [Topic; 2] {
+        let next_tick = next_tick_ms.map_or(TopicKind::NoTick, TopicKind::NextTick);
+        [Topic(next_tick), Topic(TopicKind::Size(bytes as u64))]
     }
 }

@@ -8,9 +8,9 @@
 
 use std::{fmt, io};
 
-use crate::api::client::{RequestResult, StateQuery};
 use crate::api::error::BoxError;
-use crate::api::inner_ticks;
+use crate::api::reply::RequestResult;
+use crate::api::request::StateQuery;
 use crate::api::state_machine::StateView;
 use crate::rsm::{AppliedState, MachineDigest, ReplicatedState, SessionOutcome};
 use crate::types::encoding::snapshot::{self, SnapshotDraft, SnapshotSink};
@@ -329,7 +329,6 @@ fn perform_with<'a>(
     mut has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut results = UnreportedResults { outcomes, query_results: Vec::new() };
-    inner_ticks::take(); // this thread may have run the state machine of another node
     if let Some(snapshot) = &job.restore
         && let Err(failure) = restore(replica, snapshot, &mut results.outcomes)
     {

@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use crate::api::client::{Request, RequestKind, StateQuery};
+use crate::api::request::{Request, RequestKind, StateQuery};
 
 /// A question or a request of a client.
 #[derive(Clone, Debug)]

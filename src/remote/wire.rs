@@ -24,8 +24,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::api::client::{RawReply, Request, RequestKind, RequestResult, StateQuery, check_id};
 use crate::api::error::RequestError;
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::{Request, RequestKind, StateQuery, check_id};
 use crate::api::status::Role;
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::DecodeError;
@@ -46,6 +47,9 @@ use super::call::Call;
 pub(crate) const CLIENTS: ClusterId = ClusterId(u64::MAX);
 /// Maximum number of clients of a node.
 pub(super) const MAX_CLIENTS: usize = 1_024;
+/// A client gives up a node that is silent for two election timeouts, but not before this time, in
+/// microseconds.
+pub(super) const MIN_SILENCE_US: u64 = 600_000;
 /// Maximum number of unanswered calls on one connection.
 pub(super) const MAX_IN_FLIGHT: Limit<usize> = Limit::new(8_192, 16..=32);
 /// A message gets no further calls or results when it has this length, in bytes.
@@ -93,7 +97,8 @@ kinds! {
 }
 
 kinds! {
-    Refusal {
+    /// Why a node gives a client no session.
+    pub(super) Refusal {
         OtherCluster = 0,
         TooManyClients = 1,
     }
@@ -147,8 +152,7 @@ pub(super) enum Handshake {
     Hello { cookie: u64, cluster_name: String },
     Challenge { cookie: u64 },
     Welcome(NodeInstance),
-    OtherCluster,
-    TooManyClients,
+    Refused(Refusal),
 }
 
 impl Handshake {
@@ -157,7 +161,6 @@ impl Handshake {
             let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
             Vec::from_iter([kind as u8].into_iter().chain(numbers))
         };
-        let refused = |reason: Refusal| vec![MessageKind::Refused as u8, reason as u8];
         match self {
             Handshake::Hello { cookie, cluster_name } => {
                 let mut out = message(MessageKind::Hello, &[*cookie]);
@@ -169,8 +172,7 @@ impl Handshake {
             Handshake::Welcome(NodeInstance { node_id, boot_id }) => {
                 message(MessageKind::Welcome, &[node_id.0, boot_id.0])
             }
-            Handshake::OtherCluster => refused(Refusal::OtherCluster),
-            Handshake::TooManyClients => refused(Refusal::TooManyClients),
+            Handshake::Refused(reason) => vec![MessageKind::Refused as u8, *reason as u8],
         }
     }
 
@@ -185,10 +187,7 @@ impl Handshake {
                 let (node_id, boot_id) = (NodeId(from.u64()?), BootId(from.u64()?));
                 Handshake::Welcome(NodeInstance { node_id, boot_id })
             }
-            MessageKind::Refused => match Refusal::take(from)? {
-                Refusal::OtherCluster => Handshake::OtherCluster,
-                Refusal::TooManyClients => Handshake::TooManyClients,
-            },
+            MessageKind::Refused => Handshake::Refused(Refusal::take(from)?),
             _ => return Err(DecodeError::Kind),
         })
     }
@@ -553,7 +552,8 @@ mod tests {
         let hello = Handshake::Hello { cookie: 0, cluster_name: String::new() }.encode();
         assert_eq!(Handshake::decode(&hello[..hello.len() - 1]), Err(DecodeError::Kind));
         let welcome = Handshake::Welcome(NodeInstance::ANYONE);
-        for answer in [welcome, Handshake::Challenge { cookie: 1 }, Handshake::TooManyClients] {
+        let refused = Handshake::Refused(Refusal::TooManyClients);
+        for answer in [welcome, Handshake::Challenge { cookie: 1 }, refused] {
             assert!(answer.encode().len() <= hello.len());
             assert_eq!(Handshake::decode(&answer.encode()), Ok(answer));
         }

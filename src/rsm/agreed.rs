@@ -5,9 +5,9 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
-use crate::api::client::RawReply;
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
+use crate::api::reply::RawReply;
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::content::without_mark;
 use crate::types::encoding::output::Output;

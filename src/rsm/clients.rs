@@ -33,9 +33,7 @@ pub(super) struct Clients {
     forgotten_until: Index,
     /// Number of replies of all clients.
     reply_count: usize,
-    max_clients: usize,
-    max_replies_per_client: usize,
-    max_replies: usize,
+    limits: ReplyLimits,
 }
 
 #[derive(Debug, Default)]
@@ -67,9 +65,7 @@ impl Clients {
             first_use: None,
             forgotten_until: Index(0),
             reply_count: 0,
-            max_clients: limits.max_clients,
-            max_replies_per_client: limits.max_replies_per_client,
-            max_replies: limits.max_client_replies,
+            limits: limits.clone(),
         }
     }
 
@@ -105,14 +101,14 @@ impl Clients {
         values.hold(reply.value);
         // Dropping first keeps a full ring buffer from doubling its capacity.
         let mut count = client.replies.iter().take_while(|(seq, _)| *seq < number.floor).count();
-        count = count.max(usize::from(client.replies.len() == self.max_replies_per_client));
+        count = count.max(usize::from(client.replies.len() == self.limits.max_replies_per_client));
         client.drop_replies(count, values);
         client.replies.push_back((number.seq, reply));
         self.reply_count = self.reply_count - count + 1;
-        if self.by_id.len() > self.max_clients {
+        if self.by_id.len() > self.limits.max_clients {
             self.forget_clients(values);
         }
-        if self.reply_count > self.max_replies {
+        if self.reply_count > self.limits.max_client_replies {
             self.drop_old_replies(values);
         }
     }
@@ -120,7 +116,7 @@ impl Clients {
     #[cold]
     fn forget_clients(&mut self, values: &mut ValueCache) {
         let indexes = self.by_id.values().map(|client| client.last_index).collect();
-        self.forgotten_until = last_to_drop(indexes, self.max_clients);
+        self.forgotten_until = last_to_drop(indexes, self.limits.max_clients);
         self.by_id.retain(|_, client| {
             let is_kept = client.last_index > self.forgotten_until;
             if !is_kept {
@@ -134,7 +130,7 @@ impl Clients {
     #[cold]
     fn drop_old_replies(&mut self, values: &mut ValueCache) {
         let indexes = self.by_id.values().flat_map(Client::reply_indexes).collect();
-        let last = last_to_drop(indexes, self.max_replies);
+        let last = last_to_drop(indexes, self.limits.max_client_replies);
         for client in self.by_id.values_mut() {
             let count = client.replies.partition_point(|(_, reply)| reply.index.get() <= last.0);
             client.drop_replies(count, values);
@@ -175,10 +171,10 @@ impl Clients {
         let mut clients =
             Clients { first_use: Some(first_use), forgotten_until, ..Clients::new(limits) };
         let mut indexes = Vec::new();
-        for _ in 0..reader.count(clients.max_clients)? {
+        for _ in 0..reader.count(limits.max_clients)? {
             let id = reader.u64()?;
             let room =
-                clients.max_replies_per_client.min(clients.max_replies - clients.reply_count);
+                limits.max_replies_per_client.min(limits.max_client_replies - clients.reply_count);
             let client = Client::decode(reader, state, room)?;
             let Client { last_seq, last_index, .. } = client;
             let is_valid = clients.by_id.last_key_value().is_none_or(|(last, _)| *last < id)

@@ -12,13 +12,15 @@ use std::time::Duration;
 use log::Level;
 use serde_json::Value;
 
-use crate::api::client::{RawReply, RequestResult, StateReader};
 use crate::api::config::CommitHook;
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::StateReader;
 use crate::api::state_machine::sealed::Internal;
 use crate::api::state_machine::{StateMachine, StateView, Undecodable, kind_of};
 use crate::api::status::Liveness;
+use crate::api::watch::{Topic, TopicKind};
 use crate::threads::callback_guard::{Callback, CallbackMonitor};
 use crate::threads::program_log::{self, Fields};
 use crate::types::encoding::json::has_wide_integer;
@@ -64,6 +66,9 @@ pub(crate) struct MachineHost {
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
     tick_requests: TickRequests,
+    extension_bytes: Option<u64>,
+    /// The topics whose watches were not checked yet.
+    changed: Vec<Topic>,
     watches: Watches,
     /// Whether a snapshot was restored since the watches were last checked.
     is_restored: bool,
@@ -89,6 +94,8 @@ impl MachineHost {
             codec_failures: 0,
             has_warned_of_persist: false,
             tick_requests: TickRequests::default(),
+            extension_bytes: None,
+            changed: Vec::new(),
             watches: Watches::default(),
             is_restored: false,
         }
@@ -265,13 +272,17 @@ impl MachineHost {
             return;
         }
         self.tick_requests.on_tick();
+        // An extension that gets the tick reports its request again. Otherwise this request ends, because
+        // further ticks would not reach it either.
+        self.read_changes(index);
+        let was_requested = self.tick_requests.inner.take().is_some();
         self.notify(Callback::Tick, index, |it| {
             it.on_tick(Duration::from_micros(time_us), index.0)
         });
-        if self.tick_requests.has_missed_inner_machine() {
+        if was_requested && !self.read_changes(index) {
             let text = format_args!(
-                "the state machine does not forward `on_tick` to `Shared`, so no key, lease or \
-                 delay ends. Forward it, or use `Shared::with`"
+                "the state machine does not forward `on_tick` to the one that it wraps, so no key, \
+                 lease or delay ends. Forward it, or use `Combined`"
             );
             self.log(Level::Error, text, None);
         }
@@ -279,7 +290,6 @@ impl MachineHost {
 
     /// Keeps the requests for ticks that a later `read_next_tick` would miss. Follows each entry.
     pub(crate) fn follow_next_tick(&mut self, applied: Index) {
-        self.tick_requests.read_inner();
         if self.tick_requests.is_undecided() {
             self.read_next_tick(applied);
         }
@@ -287,10 +297,33 @@ impl MachineHost {
 
     /// Asks the state machine when it needs its next tick.
     pub(crate) fn read_next_tick(&mut self, applied: Index) {
+        self.read_changes(applied);
         if let Some(machine) = &self.machine {
             let _call = self.monitor.enter(Callback::NextTick, applied.0);
             self.tick_requests.set(machine.next_tick());
         }
+    }
+
+    /// Takes the changed topics of the state machine. Returns whether they contain a report.
+    fn read_changes(&mut self, applied: Index) -> bool {
+        let Some(machine) = &mut self.machine else { return false };
+        let (_call, mut has_report) = (self.monitor.enter(Callback::Query, applied.0), false);
+        for topic in machine.take_changes() {
+            match topic.0 {
+                TopicKind::Hash(_) => self.changed.push(topic),
+                TopicKind::NextTick(ms) => {
+                    self.tick_requests.inner = Some(Duration::from_millis(ms))
+                }
+                TopicKind::NoTick => self.tick_requests.inner = None,
+                TopicKind::Size(bytes) => (self.extension_bytes, has_report) = (Some(bytes), true),
+            }
+        }
+        has_report
+    }
+
+    /// Returns the size that an extension has last reported.
+    pub(crate) fn extension_bytes(&self) -> Option<u64> {
+        self.extension_bytes
     }
 
     pub(super) fn tick_requests(&self) -> &TickRequests {
@@ -320,9 +353,12 @@ impl MachineHost {
         at: (Index, Term),
     ) -> Option<RequestResult> {
         let machine = self.machine.as_ref()?;
+        if let Some(answer) = self.watches.known_answer(at.0, query) {
+            return Some(Ok(reply(at, answer)));
+        }
         let _call = self.monitor.enter(Callback::Query, at.0.0);
         match parse_query(query).and_then(|query| machine.read(&query, true, Internal(()))) {
-            Ok(Ok(answer)) => Some(Ok(reply(at, answer))),
+            Ok(Ok(answer)) => Some(Ok(reply(at, self.watches.share(at.0, query, answer)))),
             Ok(Err(topic)) => {
                 self.watches.add(topic, number, query);
                 None
@@ -337,13 +373,12 @@ impl MachineHost {
         at: (Index, Term),
         results: &mut Vec<(u64, RequestResult)>,
     ) {
-        let Some(machine) = &mut self.machine else { return };
-        let call = self.monitor.enter(Callback::Query, at.0.0);
-        let mut topics = machine.take_changes();
-        drop(call);
+        self.read_changes(at.0);
+        let mut topics = std::mem::take(&mut self.changed);
         if std::mem::take(&mut self.is_restored) {
             topics = self.watches.topics();
         }
+        self.watches.forget_answers();
         for (number, query) in self.watches.take(topics) {
             results.extend(self.watch(number, &query, at).map(|result| (number, result)));
         }

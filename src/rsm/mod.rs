@@ -67,8 +67,8 @@
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
-//! - `watches` keeps the queries that wait for a change, and `tick_requests` the time that the state
-//!   machine waits for.
+//! - `watches` keeps the queries that wait for a change, and shares their answers. `tick_requests`
+//!   keeps the time that the state machine waits for.
 //! - `legacy` has the rules for the entries of old logs.
 
 mod agreed;
@@ -86,7 +86,7 @@ mod reply_encoding;
 mod request_ids;
 mod sessions;
 mod snapshot;
-#[cfg(test)]
+#[cfg(any(test, feature = "sim"))]
 pub(crate) mod testing;
 mod tick_requests;
 pub(crate) mod value_cache;
@@ -98,10 +98,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::api::client::{RequestResult, StateQuery};
 use crate::api::config::CommitHook;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
+use crate::api::reply::RequestResult;
+use crate::api::request::StateQuery;
 use crate::api::state_machine::StateMachine;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
@@ -187,25 +188,9 @@ impl ReplicatedState {
         state_machine: Option<Box<dyn StateMachine>>,
         commit_hooks: Vec<CommitHook>,
     ) -> ReplicatedState {
-        ReplicatedState::with_limits(
-            node_name,
-            own_instance,
-            state_machine,
-            commit_hooks,
-            &ReplyLimits::default(),
-        )
-    }
-
-    /// Like `new`, with other limits for tests and simulations.
-    pub fn with_limits(
-        node_name: &str,
-        own_instance: NodeInstance,
-        state_machine: Option<Box<dyn StateMachine>>,
-        commit_hooks: Vec<CommitHook>,
-        limits: &ReplyLimits,
-    ) -> ReplicatedState {
+        let limits = ReplyLimits::default();
         ReplicatedState {
-            state: AgreedState::new(limits),
+            state: AgreedState::new(&limits),
             own: OwnSessions::new(own_instance),
             machine: MachineHost::new(node_name, state_machine, commit_hooks),
             feature_level: MIN_FEATURE_LEVEL,
@@ -214,7 +199,7 @@ impl ReplicatedState {
             unsaved_skip: None,
             operator_skips: Vec::new(),
             last_snapshot: Default::default(),
-            limits: limits.clone(),
+            limits,
         }
     }
 

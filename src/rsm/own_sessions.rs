@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::api::client::RawReply;
+use crate::api::reply::RawReply;
 use crate::types::ids::{Index, NodeInstance};
 use crate::types::limit::Limit;
 

@@ -35,10 +35,7 @@ pub(super) struct Sessions {
     pub(super) reply_slots: usize,
     /// The number of the first client entry at which a session can expire.
     next_expiry_check: u64,
-    span: u64,
-    max_sessions: usize,
-    window: u64,
-    max_reply_slots: usize,
+    limits: ReplyLimits,
 }
 
 #[derive(Debug)]
@@ -74,15 +71,7 @@ pub(super) enum SeqCheck {
 impl Sessions {
     pub fn new(limits: &ReplyLimits) -> Sessions {
         assert!(limits.max_sessions > 0, "the maximum number of sessions is 0");
-        Sessions {
-            live: Vec::new(),
-            reply_slots: 0,
-            next_expiry_check: 0,
-            span: limits.session_span,
-            max_sessions: limits.max_sessions,
-            window: limits.window,
-            max_reply_slots: limits.max_replies,
-        }
+        Sessions { live: Vec::new(), reply_slots: 0, next_expiry_check: 0, limits: limits.clone() }
     }
 
     /// Renews the live session of `instance` at client entry `now` and returns its id.
@@ -102,7 +91,7 @@ impl Sessions {
         values: &mut ValueCache,
     ) -> Option<Index> {
         let mut closed = None;
-        if self.live.len() >= self.max_sessions {
+        if self.live.len() >= self.limits.max_sessions {
             let oldest = (0..self.live.len()).min_by_key(|&position| self.live[position].last_used);
             closed = oldest.map(|position| {
                 let mut session = self.live.remove(position);
@@ -153,7 +142,7 @@ impl Sessions {
         let Some(offset) = command.seq.checked_sub(session.floor) else {
             return SeqCheck::Duplicate;
         };
-        if offset >= self.window {
+        if offset >= self.limits.window {
             return SeqCheck::TooEarly;
         }
         let offset = offset as usize;
@@ -167,16 +156,13 @@ impl Sessions {
             return SeqCheck::TooEarly;
         }
         let new_slots = offset + 1 - session.replies.len();
-        if self.reply_slots + new_slots <= self.max_reply_slots || offset < self.share() {
-            SeqCheck::New
-        } else {
-            SeqCheck::TooEarly
-        }
+        let has_room = self.reply_slots + new_slots <= self.limits.max_replies;
+        if has_room || offset < self.share() { SeqCheck::New } else { SeqCheck::TooEarly }
     }
 
     /// Returns the ring buffer length that every session may use, whatever the others use.
     fn share(&self) -> usize {
-        self.max_reply_slots / self.max_sessions
+        self.limits.max_replies / self.limits.max_sessions
     }
 
     /// Stores the reply to a new command. The caller must have added a holder to its value
@@ -216,7 +202,7 @@ impl Sessions {
             return closed;
         }
         self.live.retain_mut(|session| {
-            let is_live = now - session.last_used <= self.span;
+            let is_live = now - session.last_used <= self.limits.session_span;
             if !is_live {
                 self.reply_slots -= session.clear(values);
                 closed.push(session.id);
@@ -224,7 +210,7 @@ impl Sessions {
             is_live
         });
         let oldest = self.live.iter().map(|session| session.last_used).min();
-        self.next_expiry_check = oldest.unwrap_or(now) + self.span + 1;
+        self.next_expiry_check = oldest.unwrap_or(now) + self.limits.session_span + 1;
         closed
     }
 
@@ -284,7 +270,7 @@ impl Sessions {
         // `next_expiry_check` is 0, so the next client entry checks all sessions for expiry.
         let mut sessions = Sessions::new(limits);
         let mut instances = BTreeSet::new();
-        for _ in 0..reader.count(sessions.max_sessions)? {
+        for _ in 0..reader.count(limits.max_sessions)? {
             let session = Session::decode(reader, state, limits)?;
             let previous_id = sessions.live.last().map_or(Index(0), |last| last.id);
             ensure(previous_id < session.id && instances.insert(session.instance), || {
@@ -297,7 +283,7 @@ impl Sessions {
             sessions.live.push(session);
         }
         // The total may exceed the limit by at most the guaranteed shares of all sessions.
-        let max_total = sessions.max_reply_slots + sessions.max_sessions * sessions.share();
+        let max_total = limits.max_replies + limits.max_sessions * sessions.share();
         ensure(sessions.reply_slots <= max_total, || {
             format!("{} reply slots", sessions.reply_slots)
         })?;

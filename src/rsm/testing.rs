@@ -1,10 +1,13 @@
-//! Functions that only tests use.
+//! Functions that only tests and the simulator use.
+
+#![cfg_attr(not(test), allow(dead_code))] // the simulator needs only `with_limits`
 
 use std::collections::VecDeque;
 
-use crate::api::client::{RequestResult, StateQuery};
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
+use crate::api::reply::RequestResult;
+use crate::api::request::StateQuery;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::{Index, Term};
 
@@ -12,9 +15,14 @@ use super::request_ids::{RequestIds, read_record};
 use super::sessions::Sessions;
 use super::snapshot::take_state;
 use super::value_cache::ValueCache;
-use super::{AgreedState, ReplicatedState, SessionOutcome};
+use super::{AgreedState, ReplicatedState, ReplyLimits, SessionOutcome};
 
 impl ReplicatedState {
+    /// Gives a new state other limits.
+    pub fn with_limits(self, limits: &ReplyLimits) -> ReplicatedState {
+        ReplicatedState { state: AgreedState::new(limits), limits: limits.clone(), ..self }
+    }
+
     /// Returns the complete replicated state as text, to compare nodes.
     pub fn digest(&self) -> String {
         let AgreedState {
@@ -153,7 +161,7 @@ impl ValueCache {
 
     /// Returns the number of slots for which memory is allocated.
     pub fn capacity(&self) -> usize {
-        self.blocks.iter().map(|block| block.slots.capacity()).sum()
+        self.slots.capacity()
     }
 
     pub fn digest(&self) -> String {

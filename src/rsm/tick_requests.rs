@@ -6,14 +6,12 @@
 
 use std::time::Duration;
 
-use crate::api::inner_ticks;
-
 #[derive(Debug, Default)]
 pub(crate) struct TickRequests {
     /// The requested cluster time, in microseconds.
     next_us: Option<u64>,
-    /// The request of a `Shared` inside of the state machine.
-    inner: Option<Duration>,
+    /// The request that an extension inside of the state machine has reported.
+    pub(super) inner: Option<Duration>,
     /// Whether a tick was applied, and no request was seen since.
     is_undecided: bool,
     /// Number of the last ticks that had no request.
@@ -23,23 +21,11 @@ pub(crate) struct TickRequests {
 impl TickRequests {
     /// Records the result of `next_tick`.
     pub(super) fn set(&mut self, next: Option<Duration>) {
-        self.read_inner();
         let next = next.into_iter().chain(self.inner).min();
         // Rounding down would cause a tick just before the requested time.
         let micros = |time: Duration| time.as_nanos().div_ceil(1_000).try_into();
         self.next_us = next.map(|time| micros(time).unwrap_or(u64::MAX));
         self.is_undecided &= next.is_none();
-    }
-
-    /// Returns whether `Shared` has published its request since the last call.
-    pub(super) fn read_inner(&mut self) -> bool {
-        inner_ticks::take().map(|inner| self.inner = inner).is_some()
-    }
-
-    /// Returns whether the last tick has not reached a `Shared` that waits for one. Its request ends
-    /// then, because further ticks would not reach it either.
-    pub(super) fn has_missed_inner_machine(&mut self) -> bool {
-        !self.read_inner() && self.inner.take().is_some()
     }
 
     pub(super) fn on_tick(&mut self) {

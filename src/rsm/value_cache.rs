@@ -62,24 +62,24 @@ impl ValueRef {
     }
 }
 
-/// Number of values in a block. A value that stays for a long time retains only the memory of its
-/// block.
-const BLOCK_VALUES: usize = 64;
+/// Number of empty or unused slots that are never worth freeing.
+const SPARE_SLOTS: usize = 64;
 
 /// The kept values, numbered from 1 in the order of the log.
 ///
 /// A value may stay much longer than those after it, for example until the session of a stopped
-/// node expires. Therefore, the values are stored in blocks, and a block is freed when all of its
-/// values are removed.
+/// node expires, or a closed client is forgotten. So the empty slots between the values are dropped
+/// when they outnumber the values.
 pub(super) struct ValueCache {
     /// The number of the oldest value, or `next` if there is none, so that equal states have equal
     /// encodings.
     pub(super) first: u64,
     /// The number of the next value.
     pub(super) next: u64,
-    pub(super) blocks: VecDeque<ValueBlock>,
-    /// The number of the first slot in `blocks`.
-    base: u64,
+    /// Ordered by their numbers.
+    pub(super) slots: VecDeque<CachedValue>,
+    /// The number of slots with a value.
+    value_count: usize,
     /// The cost of all values.
     pub(super) bytes: usize,
     max_bytes: usize,
@@ -87,52 +87,11 @@ pub(super) struct ValueCache {
     scratch: Vec<u8>,
 }
 
-/// The slots of `BLOCK_VALUES` consecutive numbers.
-#[derive(Default)]
-pub(super) struct ValueBlock {
-    /// Empty before the first value, and again after the last value of a full block was removed.
-    pub(super) slots: Vec<CachedValue>,
-    /// The number of slots with a value.
-    values: usize,
-}
-
-#[derive(Default)]
 pub(super) struct CachedValue {
-    /// The encoded value. Empty if the slot has no value. Most replies are short, and need no
-    /// allocation.
+    number: u64,
+    /// The encoded value. Empty if it was removed. Most replies are short, and need no allocation.
     pub(super) encoded: SmallVec<[u8; 32]>,
     pub(super) holders: u32,
-}
-
-impl CachedValue {
-    fn cost(&self) -> usize {
-        VALUE_COST_BYTES + self.encoded.len()
-    }
-}
-
-impl ValueBlock {
-    fn push(&mut self, cached: CachedValue) {
-        if self.slots.is_empty() {
-            self.slots.reserve_exact(BLOCK_VALUES);
-        }
-        self.values += usize::from(!cached.encoded.is_empty());
-        self.slots.push(cached);
-        self.free_if_unused();
-    }
-
-    /// Takes the value out of a slot that has one.
-    fn remove(&mut self, slot: usize) -> CachedValue {
-        let cached = std::mem::take(&mut self.slots[slot]);
-        self.values -= 1;
-        self.free_if_unused();
-        cached
-    }
-
-    fn free_if_unused(&mut self) {
-        if self.values == 0 && self.slots.len() == BLOCK_VALUES {
-            self.slots = Vec::new();
-        }
-    }
 }
 
 impl ValueCache {
@@ -140,8 +99,8 @@ impl ValueCache {
         ValueCache {
             first: 1,
             next: 1,
-            blocks: VecDeque::new(),
-            base: 1,
+            slots: VecDeque::new(),
+            value_count: 0,
             bytes: 0,
             max_bytes,
             scratch: Vec::new(),
@@ -165,33 +124,32 @@ impl ValueCache {
             self.scratch.shrink_to_fit();
             SmallVec::from_vec(std::mem::take(&mut self.scratch))
         };
-        let cached = CachedValue { encoded, holders: 1 };
-        if cached.cost() > self.max_bytes {
+        if VALUE_COST_BYTES + encoded.len() > self.max_bytes {
             return ValueRef::NOT_KEPT;
         }
         let number = self.next;
-        self.push(cached);
-        while self.bytes > self.max_bytes || self.slots() > max_slots(self.max_bytes) {
-            self.remove(self.first);
+        self.push(encoded, 1);
+        while self.bytes > self.max_bytes || self.span() > max_span(self.max_bytes) {
+            self.remove(0);
         }
         ValueRef(number)
     }
 
     /// Adds a holder. Returns false if the value does not exist.
     pub fn hold(&mut self, value: ValueRef) -> bool {
-        let cached = self.get_mut(value);
-        cached.map(|cached| cached.holders += 1).is_some()
+        self.position(value.0).map(|position| self.slots[position].holders += 1).is_some()
     }
 
     /// Removes a holder, and the value with its last one. The value may have been removed before.
     pub fn release(&mut self, value: ValueRef) {
-        let Some(cached) = self.get_mut(value) else {
+        let Some(position) = self.position(value.0) else {
             return;
         };
+        let cached = &mut self.slots[position];
         assert!(cached.holders > 0, "value {value:?} was released more often than held");
         cached.holders -= 1;
         if cached.holders == 0 {
-            self.remove(value.0);
+            self.remove(position);
         }
     }
 
@@ -211,15 +169,15 @@ impl ValueCache {
         }
     }
 
-    /// Encodes the values for a snapshot, without their holders. Consecutive empty slots are
-    /// encoded as one gap.
+    /// Encodes the values for a snapshot, without their holders. Consecutive numbers without a
+    /// value are encoded as one gap.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.first);
-        put_varint(out, self.slots() as u64);
+        put_varint(out, self.span() as u64);
         let mut next = self.first;
-        for (number, cached) in self.values() {
+        for CachedValue { number, encoded, .. } in self.values() {
             put_gap(number - next, out);
-            put_bytes(&cached.encoded, out);
+            put_bytes(encoded, out);
             next = number + 1;
         }
         put_gap(self.next - next, out);
@@ -227,8 +185,7 @@ impl ValueCache {
 
     /// Returns the approximate number of bytes that `encode` writes.
     pub fn size_bytes(&self) -> usize {
-        let values: usize = self.blocks.iter().map(|block| block.values).sum();
-        self.bytes - values * (VALUE_COST_BYTES - 8)
+        self.bytes - self.value_count * (VALUE_COST_BYTES - 8)
     }
 
     /// Decodes the values that `client_entries` entries produced. They have no holders at first:
@@ -240,7 +197,7 @@ impl ValueCache {
     ) -> Result<ValueCache, CorruptSnapshot> {
         let first = reader.varint()?;
         let count = reader.varint()?;
-        if count > max_slots(max_bytes) as u64 {
+        if count > max_span(max_bytes) as u64 {
             return Err(DecodeError::TooMany.into());
         }
         // A client entry produces at most one value.
@@ -251,7 +208,7 @@ impl ValueCache {
             )
         })?;
         let mut values = ValueCache::new(max_bytes);
-        (values.first, values.next, values.base) = (first, first, first);
+        (values.first, values.next) = (first, first);
         let (end, mut follows_gap) = (first + count, false);
         while values.next < end {
             let length = reader.length()?;
@@ -261,12 +218,9 @@ impl ValueCache {
                 ensure(!follows_gap && (1..=end - values.next).contains(&gap), || {
                     format!("a gap of {gap} values at number {}", values.next)
                 })?;
-                values.push_gap(gap);
+                values.next += gap;
             } else {
-                values.push(CachedValue {
-                    encoded: SmallVec::from_slice(reader.take(length)?),
-                    holders: 0,
-                });
+                values.push(SmallVec::from_slice(reader.take(length)?), 0);
             }
             follows_gap = is_gap;
         }
@@ -284,87 +238,68 @@ impl ValueCache {
     pub fn check_holders(&self) -> Result<(), CorruptSnapshot> {
         let first_is_kept = self.first == self.next || self.get(self.first).is_some();
         ensure(first_is_kept, || format!("the first value, number {}, is empty", self.first))?;
-        for (number, cached) in self.values() {
-            ensure(cached.holders > 0, || format!("value {number} has no holder"))?;
+        for CachedValue { number, holders, .. } in self.values() {
+            ensure(*holders > 0, || format!("value {number} has no holder"))?;
         }
         Ok(())
     }
 
-    /// Returns the number of slots from the oldest value on, including empty ones.
-    fn slots(&self) -> usize {
+    /// Returns the count of numbers from the oldest value on, including those of removed values.
+    fn span(&self) -> usize {
         (self.next - self.first) as usize
     }
 
-    /// Returns the values with their numbers, in order. A freed block takes one step.
-    fn values(&self) -> impl Iterator<Item = (u64, &CachedValue)> {
-        let blocks = (self.base..).step_by(BLOCK_VALUES).zip(&self.blocks);
-        let slots = blocks.flat_map(|(start, block)| (start..).zip(&block.slots));
-        slots.filter(|(_, cached)| !cached.encoded.is_empty())
+    fn values(&self) -> impl Iterator<Item = &CachedValue> {
+        self.slots.iter().filter(|cached| !cached.encoded.is_empty())
     }
 
-    /// Returns the block and the slot of a number. The block may not exist.
-    fn position(&self, number: u64) -> Option<(usize, usize)> {
-        let position = usize::try_from(number.checked_sub(self.base)?).ok()?;
-        Some((position / BLOCK_VALUES, position % BLOCK_VALUES))
+    /// Returns the slot of the value with this number, if it exists.
+    fn position(&self, number: u64) -> Option<usize> {
+        if !(self.first..self.next).contains(&number) {
+            return None;
+        }
+        // Most calls name a recent value, after which no slot was dropped.
+        let guess = self.slots.len().checked_sub((self.next - number) as usize);
+        let position = guess
+            .filter(|guess| self.slots[*guess].number == number)
+            .or_else(|| self.slots.binary_search_by_key(&number, |cached| cached.number).ok())?;
+        (!self.slots[position].encoded.is_empty()).then_some(position)
     }
 
     pub(super) fn get(&self, number: u64) -> Option<&CachedValue> {
-        let (block, slot) = self.position(number)?;
-        let cached = self.blocks.get(block)?.slots.get(slot)?;
-        (!cached.encoded.is_empty()).then_some(cached)
+        self.position(number).map(|position| &self.slots[position])
     }
 
-    fn get_mut(&mut self, value: ValueRef) -> Option<&mut CachedValue> {
-        let (block, slot) = self.position(value.0)?;
-        let cached = self.blocks.get_mut(block)?.slots.get_mut(slot)?;
-        (!cached.encoded.is_empty()).then_some(cached)
-    }
-
-    /// Gives the next number to a value, or to an empty slot.
-    fn push(&mut self, cached: CachedValue) {
-        let position = (self.next - self.base) as usize;
-        if position == self.blocks.len() * BLOCK_VALUES {
-            self.blocks.push_back(ValueBlock::default());
+    /// Gives the next number to a value.
+    fn push(&mut self, encoded: SmallVec<[u8; 32]>, holders: u32) {
+        // A ring buffer touches all of its memory, so it grows by less than the usual factor of 2.
+        if self.slots.len() == self.slots.capacity() {
+            self.slots.reserve_exact(SPARE_SLOTS.max(self.slots.len() / 4));
         }
-        if !cached.encoded.is_empty() {
-            self.bytes += cached.cost();
-        }
-        self.blocks[position / BLOCK_VALUES].push(cached);
+        self.bytes += VALUE_COST_BYTES + encoded.len();
+        self.slots.push_back(CachedValue { number: self.next, encoded, holders });
+        self.value_count += 1;
         self.next += 1;
     }
 
-    /// Gives the next `count` numbers to empty slots. Allocates no slots for whole blocks.
-    fn push_gap(&mut self, count: u64) {
-        let (end, block_values) = (self.next + count, BLOCK_VALUES as u64);
-        while self.next < end {
-            let starts_block = (self.next - self.base).is_multiple_of(block_values);
-            if starts_block && end - self.next >= block_values {
-                self.blocks.push_back(ValueBlock::default());
-                self.next += block_values;
-            } else {
-                self.push(CachedValue::default());
-            }
+    /// Removes the value in this slot. Afterwards, the first slot has a value.
+    fn remove(&mut self, position: usize) {
+        self.bytes -= VALUE_COST_BYTES + std::mem::take(&mut self.slots[position].encoded).len();
+        self.value_count -= 1;
+        while self.slots.front().is_some_and(|cached| cached.encoded.is_empty()) {
+            self.slots.pop_front();
         }
-    }
-
-    /// Removes the value with this number, if there is one, and empty slots at the front.
-    fn remove(&mut self, number: u64) {
-        if self.get(number).is_some()
-            && let Some((block, slot)) = self.position(number)
-        {
-            self.bytes -= self.blocks[block].remove(slot).cost();
+        if self.slots.len() > 2 * self.value_count + SPARE_SLOTS {
+            self.slots.retain(|cached| !cached.encoded.is_empty());
         }
-        while self.first < self.next && self.get(self.first).is_none() {
-            self.first += 1;
+        if self.slots.capacity() > 8 * self.slots.len() + SPARE_SLOTS {
+            self.slots.shrink_to(2 * self.slots.len() + SPARE_SLOTS);
         }
-        while self.first - self.base >= BLOCK_VALUES as u64 {
-            self.blocks.pop_front();
-            self.base += BLOCK_VALUES as u64;
-        }
+        self.first = self.slots.front().map_or(self.next, |cached| cached.number);
     }
 }
 
-/// Encodes `count` consecutive empty slots, if there are any.
+/// Encodes `count` consecutive numbers without a value, if there are any.
 fn put_gap(count: u64, out: &mut Vec<u8>) {
     if count > 0 {
         put_varint(out, 0);
@@ -372,9 +307,8 @@ fn put_gap(count: u64, out: &mut Vec<u8>) {
     }
 }
 
-/// Returns the maximum number of slots, including empty ones. The size limit allows fewer values
-/// than this.
-fn max_slots(max_bytes: usize) -> usize {
+/// Returns the maximum of `ValueCache::span`. The size limit allows fewer values than this.
+fn max_span(max_bytes: usize) -> usize {
     max_bytes / VALUE_COST_BYTES
 }
 
@@ -480,20 +414,33 @@ mod tests {
                 values.release(value);
             }
         }
-        assert!(values.capacity() <= 121 * BLOCK_VALUES, "{} slots", values.capacity());
+        assert!(values.capacity() <= 3 * 120 + SPARE_SLOTS, "{} slots", values.capacity());
         assert_eq!(values.bytes(), 120 * VALUE_COST_BYTES + 10 + 2 * 90 + 3 * 20);
         for (restart, value) in long_lived.into_iter().enumerate() {
             assert_eq!(values.output(value), Some(output(restart)), "the value is still there");
             values.release(value);
         }
-        assert!((values.bytes(), values.capacity()) <= (0, BLOCK_VALUES));
+        assert!((values.bytes(), values.capacity()) <= (0, SPARE_SLOTS));
+    }
+
+    /// The last reply of a closed client stays until the client is forgotten.
+    #[test]
+    fn the_last_replies_of_many_clients_need_few_slots_each() {
+        let mut values = ValueCache::new(64 << 20);
+        for client in 0..2_000 {
+            values.keep(&output(client));
+            for n in 0..70 {
+                let value = values.keep(&output(n));
+                values.release(value);
+            }
+        }
+        assert!(values.capacity() <= 3 * 2_000, "{} slots", values.capacity());
     }
 
     #[test]
     fn removed_values_need_no_space_in_a_snapshot() {
         let mut values = ValueCache::new(64 << 20);
         let mut held = Vec::new();
-        // The runs of empty slots start and end at various positions in their blocks.
         for removed in [0, 1, 60, 63, 64, 65, 128, 10_000, 200] {
             held.push(values.keep(&output(7)));
             for _ in 0..removed {
@@ -515,7 +462,6 @@ mod tests {
                 cache.release(value);
                 cache.keep(&output(9));
             }
-            // Decoding starts the blocks at the first value, so their boundaries move.
             bytes.clear();
             values.encode(&mut bytes);
             let mut again = Vec::new();

@@ -1,14 +1,23 @@
-//! The watches of this node that wait for a change of the state, by topic.
+//! The watches of this node that wait for a change of the state, by topic, and their long answers.
 //!
 //! The engine owns each query, and drops it when its request ends.
+//!
+//! One change can answer thousands of watches, and more arrive while their answers are on the way. So
+//! equal queries get one answer from the state machine, and equal answers share one buffer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
+
 use crate::api::watch::Topic;
+use crate::types::encoding::output::Output;
+use crate::types::ids::Index;
 
 /// Ended watches are not removed from a shorter table.
 const MIN_CLEANUP_LEN: usize = 64;
+/// Maximum number of buffers with which a new answer is compared. An idle node keeps them.
+const MAX_BUFFERS: usize = 256;
 
 /// The number of a request, and its query as JSON.
 type Waiting = (u64, Arc<[u8]>);
@@ -18,6 +27,10 @@ pub(super) struct Watches {
     by_topic: BTreeMap<(Topic, u64), Weak<[u8]>>,
     /// The length at which ended watches are removed.
     cleanup_len: usize,
+    /// The long answers since `forget_answers`, by the last applied entry and the query.
+    answers: BTreeMap<(Index, Arc<[u8]>), Output>,
+    /// The buffers of the recent long answers.
+    buffers: BTreeSet<Bytes>,
 }
 
 impl Watches {
@@ -44,6 +57,33 @@ impl Watches {
 
     pub fn topics(&self) -> Vec<Topic> {
         self.by_topic.keys().map(|(topic, _)| *topic).collect()
+    }
+
+    /// Returns the long answer that an equal query got after the entry `applied`.
+    pub fn known_answer(&self, applied: Index, query: &Arc<[u8]>) -> Option<Output> {
+        self.answers.get(&(applied, query.clone())).cloned()
+    }
+
+    /// Encodes an answer. If it is long, it gets the buffer of an equal one.
+    pub fn share(&mut self, applied: Index, query: &Arc<[u8]>, answer: Output) -> Output {
+        let mut answer = answer.into_shared();
+        let Some(buffer) = answer.long_buffer() else { return answer };
+        if self.buffers.len() >= MAX_BUFFERS {
+            self.buffers.clear();
+            self.answers.clear();
+        }
+        match self.buffers.get(buffer) {
+            Some(equal) => *buffer = equal.clone(),
+            None => _ = self.buffers.insert(buffer.clone()),
+        }
+        self.answers.insert((applied, query.clone()), answer.clone());
+        answer
+    }
+
+    /// Drops the known answers, and the buffers that no reply uses any more.
+    pub fn forget_answers(&mut self) {
+        self.answers.clear();
+        self.buffers.retain(|buffer| !buffer.is_unique());
     }
 }
 

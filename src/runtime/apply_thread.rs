@@ -20,9 +20,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 
-use crate::api::client::RequestResult;
 use crate::api::error::Error;
-use crate::api::inner_ticks;
+use crate::api::reply::RequestResult;
 use crate::engine::{
     self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, PendingSnapshot, SnapshotFailure,
     SnapshotRequest, UnreportedResults,
@@ -352,7 +351,7 @@ impl Worker {
         let perform = || engine::perform(rsm, job, continues, has_time);
         let outcome = catch_unwind(AssertUnwindSafe(perform));
         let duration_us = stopwatch.elapsed().as_micros() as u64;
-        mailbox.recorder.record_shared_bytes(inner_ticks::take_bytes());
+        mailbox.recorder.record_shared_bytes(rsm.machine.extension_bytes());
         mailbox.recorder.record_codec_failures(rsm.machine.take_codec_failures());
         if has_entries {
             mailbox.recorder.apply_time.record(duration_us);
@@ -463,8 +462,8 @@ impl Drop for ViewThread {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::client::StateQuery;
     use crate::api::config::Config;
+    use crate::api::request::StateQuery;
     use crate::runtime::testing::{NoState, mailbox};
     use crate::types::encoding::command_buf::CommandBuf;
     use crate::types::ids::{BootId, NodeId, NodeInstance, Term};

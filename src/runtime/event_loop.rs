@@ -15,23 +15,27 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_channel::oneshot;
 use mio::{Events, Poll};
 
-use crate::api::client::{Request, RequestKind, RequestResult};
 use crate::api::config::Config;
 use crate::api::error::{Error, RequestError};
 use crate::api::faults::FaultInjector;
 use crate::api::recorder::{DatagramLabel, Recorder};
+use crate::api::reply::RequestResult;
+use crate::api::request::{Request, RequestKind};
 use crate::api::state_machine::kind_of;
 use crate::api::state_machine::sealed::Internal;
+use crate::client::barrier::Barriers;
+use crate::client::queue::Responder;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
 use crate::runtime::clock::Moment;
-use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, Responder, RunInput};
+use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::storage::{Contradiction, OsFiles, Wal, detach, failed_commands, foreign_state};
 use crate::threads::spin_wait::SpinWait;
@@ -104,6 +108,7 @@ pub(super) struct EventLoop<'a> {
     faults: &'a FaultInjector,
     publisher: StatusPublisher<'a>,
     token_waits: TokenWaits,
+    barriers: Barriers,
     send_errors: u64,
 }
 
@@ -213,6 +218,7 @@ impl<'a> EventLoop<'a> {
             has_socket_errors: false,
             faults: config.faults(),
             token_waits: TokenWaits::default(),
+            barriers: Barriers::new(),
             publisher: StatusPublisher::new(mailbox, config, started_at),
             send_errors: 0,
         })
@@ -229,7 +235,7 @@ impl<'a> EventLoop<'a> {
         loop {
             self.engine.set_trace_level(self.logger.trace_level());
             let waits_end_at = self.token_waits.deadline(self.publisher.token());
-            let deadline = self.engine.deadline().min(waits_end_at);
+            let deadline = self.engine.deadline().min(waits_end_at).min(self.barriers.deadline());
             if let Err(error) = self.wait(poll, &mut events, deadline) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
             }
@@ -266,7 +272,8 @@ impl<'a> EventLoop<'a> {
                 return StopReason::Failed(failure);
             }
             // If the node stops, `shut_down` sends these replies.
-            let unwanted = reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
+            let unwanted =
+                reply_to_clients(&mut self.output, &mut self.barriers, &self.mailbox.recorder, now);
             self.unwanted_results.extend(unwanted);
             if let Some(apply_thread) = &self.apply_thread {
                 apply_thread.free(&mut self.unwanted_results);
@@ -333,14 +340,14 @@ impl<'a> EventLoop<'a> {
     /// Sleeps until there is work. Checks for new datagrams even if there already is.
     fn sleep(&mut self, poll: &mut Poll, events: &mut Events, deadline: Time) -> io::Result<()> {
         let wait = Duration::from_micros(deadline.since(self.now()));
-        let can_sleep = !self.socket_ready && !wait.is_zero() && self.mailbox.may_sleep();
+        let can_sleep = !self.socket_ready && !wait.is_zero() && self.mailbox.queue.may_sleep();
         let timeout = match deadline {
             _ if !can_sleep => Some(Duration::ZERO),
             Time(u64::MAX) => None,
             _ => Some(wait),
         };
         let result = self.poll_socket(poll, events, timeout);
-        self.mailbox.on_wake();
+        self.mailbox.queue.on_wake();
         result
     }
 
@@ -414,6 +421,9 @@ impl<'a> EventLoop<'a> {
         // Take half of a long queue, so that a stop or a completed write waits for few batches.
         for _ in 0..INPUT_BATCH_LEN.max(self.mailbox.inputs().len() / 2) {
             match self.mailbox.inputs().try_recv() {
+                Ok(NodeInput::Request(responder, request)) if request.is_barrier() => {
+                    self.barriers.add(responder, request.timeout_us, now);
+                }
                 Ok(NodeInput::Request(
                     responder,
                     Request { kind: RequestKind::Until(condition), timeout_us, .. },
@@ -424,6 +434,7 @@ impl<'a> EventLoop<'a> {
                 Ok(NodeInput::Request(mut responder, request)) => {
                     requests += 1;
                     (responder.label, responder.received_at) = (request.label(), now);
+                    self.barriers.on_request(&mut responder);
                     self.engine.request(responder, request, now);
                 }
                 Ok(NodeInput::Backup(sender)) => self.backups.push((self.engine.applied(), sender)),
@@ -446,6 +457,9 @@ impl<'a> EventLoop<'a> {
                 Ok(NodeInput::Stop(run)) if run == self.run => {
                     // The program must lose its locks before the leader learns of the stop.
                     self.mailbox.published.lock().status.fencing_token = None;
+                    if self.mailbox.hides_stop.load(Ordering::SeqCst) {
+                        self.engine.hide_stop();
+                    }
                     if !self.engine.resign(now) {
                         return Err(StopReason::Stopped);
                     }
@@ -621,7 +635,7 @@ impl<'a> EventLoop<'a> {
         self.mailbox.published.lock().publish_entry(self.engine.newest());
         self.engine.stop(&error, &mut self.output);
         self.token_waits.end_all(&error, &mut self.output.results);
-        reply_to_clients(&mut self.output, &self.mailbox.recorder, now);
+        reply_to_clients(&mut self.output, &mut self.barriers, &self.mailbox.recorder, now);
         // Requests can still be in the queue. They must not wait for the state machine and the disk.
         super::drain_mailbox(self.mailbox, self.run);
         drop(self.gate);
@@ -652,6 +666,7 @@ impl<'a> EventLoop<'a> {
 /// Returns the replies that no client waits for.
 fn reply_to_clients(
     output: &mut EngineOutput<Responder>,
+    barriers: &mut Barriers,
     recorder: &Recorder,
     now: Time,
 ) -> Vec<RequestResult> {
@@ -659,9 +674,11 @@ fn reply_to_clients(
         if let Some(label) = responder.label {
             recorder.record_request(label, now.since(responder.received_at), answer.is_ok());
         }
-        responder.answer(answer).err()
+        barriers.answer(responder, answer).err()
     };
-    output.results.drain(..).rev().filter_map(reply).collect()
+    let unwanted = output.results.drain(..).rev().filter_map(reply).collect();
+    barriers.release(now);
+    unwanted
 }
 
 #[cfg(test)]
@@ -669,7 +686,6 @@ mod tests {
     use std::net::SocketAddr;
     use std::pin::Pin;
     use std::sync::Mutex;
-    use std::sync::atomic::Ordering;
     use std::task::{Context, Wake, Waker};
     use std::time::Instant;
 
@@ -677,14 +693,15 @@ mod tests {
 
     use super::*;
     use crate::Event;
-    use crate::api::client::RawReply;
+    use crate::api::reply::RawReply;
     use crate::api::status::MemberRole;
+    use crate::client::queue::RequestLimiter;
     use crate::cluster::summarize_lost_log;
     use crate::raft::log::Log;
     use crate::raft::message::{AppendEntries, RaftMessage};
     use crate::raft::snapshot_transfer::{SnapshotPart, SnapshotReceiver};
     use crate::raft::{HardState, Raft};
-    use crate::runtime::mailbox::{RequestLimiter, RunState};
+    use crate::runtime::mailbox::RunState;
     use crate::runtime::resources::open_resources;
     use crate::runtime::restart_with_empty_log;
     use crate::runtime::shortage_retry::ShortageRetry;
@@ -722,7 +739,7 @@ mod tests {
             output.results.push((responder, Err(RequestError::Stopped)));
             waiting.push(receiver);
         }
-        reply_to_clients(&mut output, &Recorder::default(), Time(0));
+        reply_to_clients(&mut output, &mut Barriers::new(), &Recorder::default(), Time(0));
         assert_eq!(*woken.lock().expect("a lock"), [2, 1, 0]);
     }
 
@@ -735,7 +752,10 @@ mod tests {
         let responder = Responder::acquire(&Arc::default(), 0, sender).expect("there is room");
         let answer = Err(RequestError::Stopped);
         output.results.push((responder, answer.clone()));
-        assert_eq!(reply_to_clients(&mut output, &Recorder::default(), Time(0)), [answer]);
+        assert_eq!(
+            reply_to_clients(&mut output, &mut Barriers::new(), &Recorder::default(), Time(0)),
+            [answer]
+        );
     }
 
     /// Reports the name of the thread that drops it, and then stops the node.

@@ -1,10 +1,8 @@
-//! The data that a `RaftNode` shares with its threads: the queue of inputs, the waker, the limits
-//! for pending requests, and the published status. A request needs no lock: it is counted and
-//! queued, and the node's thread is woken if it sleeps.
+//! The data that a `RaftNode` shares with its threads: its inputs, the state of its run, and the
+//! published status.
 
 use std::io;
 use std::net::SocketAddr;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,24 +12,18 @@ use futures_channel::oneshot;
 use mio::Waker;
 use parking_lot::{Mutex, RwLock};
 
-use crate::api::client::ledger::{Answer, OpenCommand};
-use crate::api::client::{Request, RequestResult};
 use crate::api::error::{Error, RequestError};
-use crate::api::recorder::{Recorder, RequestLabel};
+use crate::api::recorder::Recorder;
+use crate::api::request::Request;
 use crate::api::state_machine::CommandCheck;
+use crate::client::queue::{InputQueue, RequestLimiter, Responder};
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::runtime::published::Published;
-use crate::threads::callback_guard::{Process, drop_without_panic};
 use crate::threads::plain_mutex::PlainMutex;
-use crate::types::ids::{Time, WriteNumber};
+use crate::types::ids::WriteNumber;
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
-
-/// Maximum number of pending requests of a node.
-pub(crate) const MAX_PENDING_REQUESTS: usize = 65_536;
-/// Maximum total size of the pending requests of a node, in bytes.
-pub(crate) const MAX_PENDING_BYTES: usize = 256 * 1024 * 1024;
 
 /// An input of the node's thread. Datagrams arrive separately.
 pub(crate) enum NodeInput {
@@ -100,130 +92,11 @@ pub(crate) enum RunState {
     Stopping = 4,
 }
 
-/// Counts the pending requests in the upper bits, and their total size in the lower bits. A single
-/// atomic operation updates both.
-#[derive(Debug, Default)]
-pub(crate) struct RequestLimiter(AtomicU64);
-
-/// Number of bits for the size. The limits can be exceeded for a moment, by requests that are about
-/// to be refused.
-const BYTES_BITS: u32 = 40;
-
-impl RequestLimiter {
-    /// Returns the number of requests and their total size.
-    fn decode(pending: u64) -> (usize, usize) {
-        let bytes = pending & ((1 << BYTES_BITS) - 1);
-        ((pending >> BYTES_BITS) as usize, bytes as usize)
-    }
-
-    /// Returns the amount that a request of this size adds to the counter.
-    fn weight(bytes: u32) -> u64 {
-        (1 << BYTES_BITS) + u64::from(bytes)
-    }
-
-    /// Returns whether less than this number of eighths of each limit is in use.
-    pub(crate) fn is_below_eighths(&self, eighths: usize) -> bool {
-        let (requests, bytes) = RequestLimiter::decode(self.0.load(Ordering::SeqCst));
-        requests < MAX_PENDING_REQUESTS / 8 * eighths && bytes < MAX_PENDING_BYTES / 8 * eighths
-    }
-
-    /// Returns the number of pending requests.
-    pub(crate) fn requests(&self) -> usize {
-        RequestLimiter::decode(self.0.load(Ordering::SeqCst)).0
-    }
-}
-
-/// Sends the answer to one request. The request counts as pending until the responder is dropped,
-/// which happens before the answer is sent.
-#[derive(Debug)]
-pub(crate) struct Responder {
-    sender: Option<oneshot::Sender<Answer>>,
-    /// The kind of the request, for the metrics.
-    pub(crate) label: Option<RequestLabel>,
-    /// When the node's thread received the request.
-    pub(crate) received_at: Time,
-    /// Set for a write of the program.
-    pub(crate) command: Option<OpenCommand>,
-    bytes: u32,
-    limiter: Arc<RequestLimiter>,
-}
-
-impl Responder {
-    /// Creates the responder of a request of this size, unless a limit is exceeded.
-    #[inline]
-    pub(crate) fn acquire(
-        limiter: &Arc<RequestLimiter>,
-        bytes: usize,
-        sender: oneshot::Sender<Answer>,
-    ) -> Result<Responder, RequestError> {
-        let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
-        // `Mailbox::reject_queued` depends on the sequentially consistent order.
-        let pending = limiter.0.fetch_add(RequestLimiter::weight(size), Ordering::SeqCst);
-        let (requests, pending_bytes) = RequestLimiter::decode(pending);
-        let responder = Responder {
-            sender: Some(sender),
-            label: None,
-            received_at: Time(0),
-            command: None,
-            bytes: size,
-            limiter: Arc::clone(limiter),
-        };
-        if requests >= MAX_PENDING_REQUESTS {
-            return Err(RequestError::Busy { limit: MAX_PENDING_REQUESTS });
-        }
-        if pending_bytes + bytes > MAX_PENDING_BYTES {
-            return Err(RequestError::Busy { limit: MAX_PENDING_BYTES });
-        }
-        Ok(responder)
-    }
-
-    /// Returns whether the client has dropped its `Pending`.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.sender.as_ref().is_none_or(oneshot::Sender::is_canceled)
-    }
-
-    /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
-    #[inline]
-    pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
-        let Some(sender) = self.sender.take() else { return Ok(()) };
-        let command = self.command.take();
-        // A client at the limit may send its next request as soon as it has the answer.
-        drop(self);
-        // The waker is code of the user. Its panics must not stop the node.
-        let send = |answer: Answer| {
-            let sent = catch_unwind(AssertUnwindSafe(|| sender.send(answer)));
-            sent.unwrap_or(Ok(())).map_err(|unwanted| unwanted.result)
-        };
-        match command {
-            Some(command) => command.end(answer, send),
-            None => send(answer.into()),
-        }
-    }
-}
-
-impl Drop for Responder {
-    fn drop(&mut self) {
-        // Only a panic of the node drops a write without an answer.
-        if let Some(command) = self.command.take() {
-            let send = |answer| self.sender.take().map(|sender| sender.send(answer));
-            let _ =
-                catch_unwind(AssertUnwindSafe(|| command.end(Err(RequestError::Unknown), send)));
-        }
-        drop_without_panic(self.sender.take());
-        self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
-    }
-}
-
 /// The data that a `RaftNode` shares with its threads.
 pub(crate) struct Mailbox {
     pub(crate) name: String,
-    queue: Sender<NodeInput>,
+    pub(crate) queue: InputQueue<NodeInput>,
     inputs: Receiver<NodeInput>,
-    waker: Waker,
-    /// The process that contains the threads of the node.
-    pub(crate) process: Process,
-    /// Whether the node's thread sleeps or is about to sleep, so that new inputs must wake it.
-    asleep: AtomicBool,
     /// The number of the run, and in the lowest three bits its `RunState`.
     run_and_state: AtomicU64,
     pub(crate) limiter: Arc<RequestLimiter>,
@@ -236,6 +109,8 @@ pub(crate) struct Mailbox {
     unavailable: Mutex<Option<String>>,
     /// Whether `unavailable` is set. Requests read this flag, so that they need no lock.
     is_unavailable: AtomicBool,
+    /// Whether the leader must not learn of the next stop, and treats it as a failure.
+    pub(crate) hides_stop: AtomicBool,
 }
 
 /// The failures that other threads have reported after the end of the event loop, with their
@@ -249,14 +124,11 @@ pub(crate) struct LateFailures {
 impl Mailbox {
     /// Creates the mailbox of a node that stores its files in this directory.
     pub(crate) fn new(name: &str, waker: Waker, directory: Option<PathBuf>) -> Mailbox {
-        let (queue, inputs) = crossbeam_channel::unbounded();
+        let (queue, inputs) = InputQueue::new(waker);
         Mailbox {
             name: name.to_string(),
             queue,
             inputs,
-            waker,
-            process: Process::current(),
-            asleep: AtomicBool::new(false),
             run_and_state: AtomicU64::new(encode_state(1, RunState::NotStarted)),
             limiter: Arc::default(),
             recorder: Arc::new(Recorder::new(directory)),
@@ -265,6 +137,7 @@ impl Mailbox {
             failure: Mutex::new(None),
             unavailable: Mutex::new(None),
             is_unavailable: AtomicBool::new(false),
+            hides_stop: AtomicBool::new(false),
         }
     }
 
@@ -280,7 +153,7 @@ impl Mailbox {
 
     /// Returns the number of the run, if the node runs in this process.
     pub(crate) fn current_run(&self) -> Option<u64> {
-        let is_running = self.process.is_current() && self.run_state() == RunState::Running;
+        let is_running = self.queue.process.is_current() && self.run_state() == RunState::Running;
         is_running.then(|| self.run_and_state.load(Ordering::SeqCst) >> 3)
     }
 
@@ -356,38 +229,14 @@ impl Mailbox {
         self.failure.lock().clone().unwrap_or_else(|| "the node failed".to_string())
     }
 
-    /// Returns whether the node's thread sleeps. After a `fork`, the value in the new process never
-    /// changes.
-    pub(crate) fn is_asleep(&self) -> bool {
-        self.asleep.load(Ordering::SeqCst)
-    }
-
     /// Queues an input and wakes the node's thread if it sleeps.
     pub(crate) fn enqueue(&self, input: NodeInput) {
-        // The queue is never closed, because the receiver is in the same struct.
-        let _ = self.queue.send(input);
-        // Reading the flag is much cheaper than swapping it. The queue is sequentially consistent,
-        // so either this thread sees the flag, or `may_sleep` sees the input.
-        if self.is_asleep() && self.asleep.swap(false, Ordering::SeqCst) {
-            // If this fails, the node's thread wakes up at its next deadline.
-            let _ = self.waker.wake();
-        }
+        self.queue.send(input);
     }
 
     /// Returns the receiving side of the queue, for the node's thread.
     pub(crate) fn inputs(&self) -> &Receiver<NodeInput> {
         &self.inputs
-    }
-
-    /// Called by the node's thread before it sleeps. Returns `false` if there are inputs.
-    pub(crate) fn may_sleep(&self) -> bool {
-        self.asleep.store(true, Ordering::SeqCst);
-        self.inputs.is_empty()
-    }
-
-    /// Called by the node's thread when it wakes up.
-    pub(crate) fn on_wake(&self) {
-        self.asleep.store(false, Ordering::SeqCst);
     }
 
     /// Empties the queue while the node refuses requests. Queued requests end with the same error
@@ -437,18 +286,9 @@ fn encode_state(run: u64, state: RunState) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
-    use std::task::{Context, Wake};
+    use crate::api::reply::RequestResult;
 
     use super::*;
-
-    fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
-        let (sender, _) = oneshot::channel();
-        Responder::acquire(limiter, bytes, sender).map_err(|error| match error {
-            RequestError::Busy { limit } => limit,
-            other => panic!("{other}"),
-        })
-    }
 
     /// The node's thread can be faster than the call of `start` that has woken it.
     #[test]
@@ -465,52 +305,12 @@ mod tests {
         assert_eq!(mailbox.run_state(), RunState::Running);
     }
 
-    /// The compiler moves larger values with a call of `memmove`. A `Value` counts as 32 bytes,
-    /// although a feature of `serde_json` can make it larger.
+    /// Above 128 bytes, the compiler moves a value with a call of `memmove`. An input is moved only through the
+    /// queue. A `Value` counts as 32 bytes, although a feature of `serde_json` can make it larger.
     #[test]
     fn requests_and_results_are_cheap_to_move() {
-        assert!(size_of::<NodeInput>() <= 128, "{}", size_of::<NodeInput>());
+        assert!(size_of::<NodeInput>() <= 144, "{}", size_of::<NodeInput>());
         let result_bytes = size_of::<(Responder, RequestResult)>() - size_of::<serde_json::Value>();
         assert!(result_bytes + 32 <= 128, "{result_bytes}");
-    }
-
-    /// Records the number of pending requests at the moment when the client is woken.
-    struct Client(Arc<RequestLimiter>, Mutex<Option<usize>>);
-
-    impl Wake for Client {
-        fn wake(self: Arc<Self>) {
-            *self.1.lock() = Some(self.0.requests());
-        }
-    }
-
-    /// Found by a review: a client at the limit got `Busy` for the request that followed an answer.
-    #[test]
-    fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
-        let client = Arc::new(Client(Arc::default(), Mutex::default()));
-        let (sender, mut receiver) = oneshot::channel();
-        let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
-        let waker = Arc::clone(&client).into();
-        assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());
-        assert_eq!(responder.answer(Err(RequestError::Stopped)), Ok(()));
-        assert_eq!(*client.1.lock(), Some(0));
-    }
-
-    #[test]
-    fn pending_requests_are_limited_by_number_and_size() {
-        let limiter = Arc::<RequestLimiter>::default();
-        let half = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("half of the limit");
-        let other = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("exactly the limit");
-        assert_eq!(acquire(&limiter, 1).err(), Some(MAX_PENDING_BYTES));
-        let none = acquire(&limiter, 0).expect("a request without bytes");
-        drop((half, none));
-        let again = acquire(&limiter, MAX_PENDING_BYTES / 2).expect("space after a drop");
-        drop((other, again));
-
-        let many: Vec<Responder> = (0..MAX_PENDING_REQUESTS)
-            .map(|_| acquire(&limiter, 1000).expect("a free slot"))
-            .collect();
-        assert_eq!(acquire(&limiter, 0).err(), Some(MAX_PENDING_REQUESTS));
-        drop(many);
-        assert_eq!(limiter.0.load(Ordering::SeqCst), 0);
     }
 }

@@ -1,8 +1,8 @@
 //! The public node and its client, and everything that needs the operating system: threads, sockets
 //! and the clock.
 //!
-//! May use: `types`, `threads`, `api`, `raft`, `transport`, `storage`, `cluster`, `rsm`, `engine`,
-//! `remote`.
+//! May use: `types`, `threads`, `api`, `client`, `raft`, `transport`, `storage`, `cluster`, `rsm`,
+//! `engine`, `remote`.
 //!
 //! The main thread of a node waits for the start and then runs the event loop. Disk writes, the
 //! user's state machine and name lookups have their own threads.
@@ -12,8 +12,7 @@
 //! | `node`, `typed_client`, `export` | `RaftNode`, `Client` and `export` |
 //! | `migrate` | the conversion of a directory of the first release |
 //! | `remote` | `Remote`, its thread, and the thread that serves it in a node |
-//! | `client_side`, `exit` | the order of a client's reads, its end, and the exit of the process |
-//! | `access`, `mailbox` | the path of a request, and the data that a node shares with its threads |
+//! | `access`, `mailbox` | the checks of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
 //! | `status_publisher`, `published`, `token_waits`, `logging`, `state_warnings` | the status, log lines and events |
@@ -25,12 +24,10 @@
 mod access;
 mod apply_thread;
 mod batching;
-pub(crate) mod client_side;
 pub(crate) mod clock;
 mod disk_thread;
 mod error_queue;
 mod event_loop;
-pub(crate) mod exit;
 pub(crate) mod export;
 mod forwarded_check;
 mod logging;

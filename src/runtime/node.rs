@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use log::Level;
 use mio::{Poll, Waker};
 use parking_lot::Mutex;
 
-use crate::api::client::ledger::WriteKind;
-use crate::api::client::{Pending, Request};
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
-use crate::api::state_machine::StateMachine;
+use crate::api::request::Request;
 use crate::api::status::Status;
+use crate::client::ledger::NewCommand;
+use crate::client::{
+    Backend, END_LIMIT, Handle, Pending, Tracking, WriteKind, deadline_after, process,
+};
 use crate::raft::PersistedState;
 use crate::runtime::access::NodeAccess;
-use crate::runtime::client_side::{self, ClientSide, Origin, deadline_after};
-use crate::runtime::exit::{self, END_LIMIT};
 use crate::runtime::mailbox::{Mailbox, NodeInput, RunInput, RunState};
 use crate::runtime::{self, NodeThread, StoppedNode};
 use crate::threads::callback_guard;
@@ -65,19 +66,14 @@ use crate::types::ids::NodeId;
 #[derive(Clone)]
 pub struct RaftNode {
     inner: Arc<SharedNode>,
-    /// `None` in a weak handle.
-    _owner: Option<Arc<Owner>>,
+    pub(super) handle: Handle,
 }
-
-/// Stops the node when it is dropped.
-struct Owner(Arc<SharedNode>);
 
 /// The data that all clones of a `RaftNode` share.
 struct SharedNode {
     mailbox: Arc<Mailbox>,
     config: Config,
     name: String,
-    client_side: ClientSide,
     lifecycle: Mutex<Lifecycle>,
 }
 
@@ -152,14 +148,15 @@ impl RaftNode {
             return Err(error);
         }
         let lifecycle = Mutex::new(Lifecycle { run: 1, thread });
-        let (name, client_side) = (name.to_string(), ClientSide::new(name, &config));
-        let inner = Arc::new(SharedNode { mailbox, config, name, client_side, lifecycle });
+        let inner = Arc::new(SharedNode { mailbox, config, name: name.to_string(), lifecycle });
         let node = Arc::downgrade(&inner);
         inner
             .config
             .faults()
             .add_node(&inner.name, move || node.upgrade().iter().for_each(|it| it.crash()));
-        Ok(RaftNode { _owner: Some(Arc::new(Owner(Arc::clone(&inner)))), inner })
+        let handle = Handle::new(inner.clone(), inner.config.clone(), name, true);
+        process::register(&handle);
+        Ok(RaftNode { inner, handle })
     }
 
     /// Starts the node, which then joins its cluster. Blocks until the threads of the node are
@@ -171,6 +168,9 @@ impl RaftNode {
     /// and vote, as after a crash. There is one exception: after a panic in the library itself, the
     /// memory of a node may be inconsistent. Without a directory, it then starts with an empty log
     /// like a new process: it joins the cluster of the other nodes in its config as a new member.
+    ///
+    /// If the program still has the guard of a lock from an earlier run of this node, the start first waits
+    /// for its drop, but at most for the [lock delay](crate::guide::shared#when-an-owner-fails).
     ///
     /// See [`RaftNode`] for an example.
     ///
@@ -188,7 +188,7 @@ impl RaftNode {
     ///   a waker) while this node was not running, or the process was [forked](RaftNode#fork) after
     ///   the node was created.
     pub fn start(&self) -> Result<(), Error> {
-        if !self.inner.mailbox.process.is_current() {
+        if self.handle.ledger().is_forked() {
             return Err(Error::Failed { reason: RequestError::Forked.to_string() });
         }
         if callback_guard::inside_node() {
@@ -208,6 +208,7 @@ impl RaftNode {
             },
             ThreadState::Stopped(_) | ThreadState::Lost => false,
         };
+        process::wait_for_locks_of(&self.handle);
         if !is_waiting_for_start {
             let stopped_node = self.inner.join(&mut lifecycle)?;
             lifecycle.run += 1;
@@ -232,8 +233,8 @@ impl RaftNode {
 
     /// Stops the node. It remains a member of the cluster.
     ///
-    /// It first refuses new commands, releases the locks, jobs and held keys of this node, and waits up
-    /// to 3 s for the pending commands of the program. It logs an error if some remain, or if a command
+    /// It first refuses new commands, [ends the guards](crate::guide::shutdown#locks-and-jobs) of this node,
+    /// and waits up to 3 s for the pending commands of the program. It logs an error if some remain, or if a command
     /// has [failed unread](crate::guide::requests#results-that-nobody-reads).
     ///
     /// A leader then transfers its leadership to the voter with the highest priority
@@ -258,10 +259,11 @@ impl RaftNode {
     /// See [`RaftNode`] for an example, and [`guide::shutdown`](crate::guide::shutdown) for a clean
     /// shutdown.
     pub fn stop(&self) {
-        self.inner.stop();
+        self.handle.ledger().log(self.handle.end(END_LIMIT));
     }
 
-    /// Sends a request to the cluster. Never blocks.
+    /// Sends a request to the cluster. It blocks only a writer that
+    /// [drops its results](crate::guide::requests#results-that-nobody-reads) and outruns the cluster.
     ///
     /// Any value that implements [`Serialize`](serde::Serialize) is a command to commit. See
     /// [`Request`] for the other kinds of requests. The node forwards the request to the leader,
@@ -304,7 +306,7 @@ impl RaftNode {
     /// - [`RequestError::Forked`]: The process was [forked](RaftNode#fork) after the node was
     ///   created.
     pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
-        self.send_from(request.into(), self.inner.client_side.origin(&WriteKind::REQUEST))
+        self.handle.send(request.into(), Tracking::Write(&WriteKind::REQUEST))
     }
 
     /// Returns the status of this node: its role, the leader, the newest committed entry and the
@@ -313,88 +315,77 @@ impl RaftNode {
     pub fn check_committed_entry(&self) -> Status {
         self.inner.access().status()
     }
-
-    #[inline]
-    pub(crate) fn send_from(
-        &self,
-        request: Request,
-        origin: Origin<'_>,
-    ) -> Result<Pending, RequestError> {
-        client_side::send(request, origin, |it, command| self.inner.access().request(it, command))
-    }
-
-    /// Returns the fencing token, and a `monotonic_time` at which it was still valid.
-    pub(crate) fn standing(&self) -> Option<(u64, Option<Duration>)> {
-        self.inner.access().standing()
-    }
-
-    pub(crate) fn client_side(&self) -> &ClientSide {
-        &self.inner.client_side
-    }
-
-    /// Like `stop`, but waits for this time, and returns the failures instead of logging them.
-    pub(crate) fn stop_within(&self, limit: Duration) -> Result<(), CloseError> {
-        self.inner.stop_within(limit)
-    }
-
-    /// Returns a handle that does not keep the node running.
-    pub(crate) fn weak(&self) -> RaftNode {
-        RaftNode { inner: Arc::clone(&self.inner), _owner: None }
-    }
-
-    pub(crate) fn config(&self) -> &Config {
-        &self.inner.config
-    }
-
-    /// Returns an error if the state machine of this node is not an `M`.
-    pub(crate) fn check_state_machine<M: StateMachine>(&self) -> Result<(), RequestError> {
-        self.inner.config.check_state_machine::<M>(&self.inner.name)
-    }
 }
 
 /// Stops several nodes of this process, and logs their failures. None leaves its cluster before all have
 /// released their claims and finished their commands.
 pub fn stop_all(nodes: &[RaftNode]) {
-    let deadline = deadline_after(END_LIMIT);
-    nodes.iter().for_each(|node| node.client_side().ledger().begin_end());
-    nodes.iter().for_each(|node| _ = node.client_side().end(deadline));
-    nodes.iter().for_each(|node| node.client_side().ledger().log(node.stop_within(Duration::ZERO)));
+    let (deadline, handles) = (deadline_after(END_LIMIT), || nodes.iter().map(|node| &node.handle));
+    handles().for_each(|handle| handle.ledger().begin_end());
+    handles().for_each(|handle| _ = handle.finish_commands(deadline));
+    handles().for_each(|handle| handle.ledger().log(handle.end(Duration::ZERO)));
 }
 
-impl SharedNode {
-    fn access(&self) -> NodeAccess<'_> {
-        NodeAccess { mailbox: &self.mailbox, config: &self.config }
-    }
-
-    fn stop(&self) {
-        self.client_side.ledger().log(self.stop_within(END_LIMIT));
+impl Backend for SharedNode {
+    fn enqueue(
+        &self,
+        request: Request,
+        command: Option<NewCommand<'_>>,
+    ) -> Result<Pending, RequestError> {
+        self.access().request(request, command)
     }
 
     /// Stops the node, unless this process was forked.
-    fn stop_within(&self, limit: Duration) -> Result<(), CloseError> {
-        if !self.mailbox.process.is_current() {
+    fn end(self: Arc<Self>, handle: &Handle, limit: Duration) -> Result<(), CloseError> {
+        if handle.ledger().is_forked() {
             return Ok(());
         }
+        // After an announced stop, the next owner of a lock would hardly wait.
+        let hide_stop_if_necessary =
+            || self.mailbox.hides_stop.store(handle.has_member_lock_in_use(), Ordering::SeqCst);
         if callback_guard::inside_node() {
+            hide_stop_if_necessary();
             self.mailbox.request_stop();
             return Ok(());
         }
         let (deadline, mut problem) = (deadline_after(limit), None);
         let mut lifecycle = self.lifecycle.lock();
         if self.mailbox.run_state() == RunState::Running {
-            if !self.client_side.end(deadline) {
+            if !handle.finish_commands(deadline) {
                 problem = Some(self.access().status().health().to_string());
             }
-            let own = self.config.settings().nodes.iter().find(|node| node.name == self.name);
-            own.inspect(|own| exit::wait_for_users_of(&own.address, deadline));
+            self.config
+                .address(&self.name)
+                .inspect(|own| process::wait_for_users_of(own, deadline));
         }
+        hide_stop_if_necessary();
         if let Ok(stopped_node) = self.join(&mut lifecycle) {
             lifecycle.thread = ThreadState::Stopped(stopped_node);
         }
-        let result = self.client_side.ledger().take_failures();
+        let result = handle.ledger().take_failures();
         // From now on, the mailbox refuses requests, with the cause of a failure.
-        self.client_side.ledger().finish_end();
+        handle.ledger().finish_end();
         result.map_err(|error| problem.iter().fold(error, |error, it| error.explained(it)))
+    }
+
+    fn on_drop(self: Arc<Self>, handle: &Handle) {
+        handle.ledger().log(handle.end(END_LIMIT));
+        // In a callback, `end` does not end a thread that was never started. Nothing can start it any
+        // more, so end it here.
+        let lifecycle = self.lifecycle.lock();
+        if let ThreadState::Running(_) = lifecycle.thread {
+            self.mailbox.enqueue(NodeInput::Stop(lifecycle.run));
+        }
+    }
+
+    fn standing(&self) -> Option<(u64, Option<Duration>)> {
+        self.access().standing()
+    }
+}
+
+impl SharedNode {
+    fn access(&self) -> NodeAccess<'_> {
+        NodeAccess { mailbox: &self.mailbox, config: &self.config }
     }
 
     /// Lets a running node fail. In a callback, this does not block.
@@ -488,23 +479,6 @@ fn spawn(
 
 fn io_error(doing: &str) -> impl FnOnce(std::io::Error) -> Error + '_ {
     move |source| Error::Io { doing: doing.to_string(), source }
-}
-
-impl Drop for Owner {
-    fn drop(&mut self) {
-        let Owner(node) = self;
-        if !node.mailbox.process.is_current() {
-            // The thread does not exist in this process, so it cannot be detached.
-            return std::mem::forget(Arc::clone(node));
-        }
-        node.stop();
-        // In a callback, `stop` does not end a thread that was never started. Nothing can start it
-        // any more, so end it here.
-        let lifecycle = node.lifecycle.lock();
-        if let ThreadState::Running(_) = lifecycle.thread {
-            node.mailbox.enqueue(NodeInput::Stop(lifecycle.run));
-        }
-    }
 }
 
 impl fmt::Debug for RaftNode {

@@ -35,11 +35,11 @@ pub(crate) struct Moments {
     pub(crate) state_fresh_at: Option<Moment>,
     pub(crate) election_at: Option<Moment>,
     /// The contacts with `Status::members`, in their order. Empty until the event loop runs.
-    pub(crate) contacts: Vec<Contact>,
+    pub(crate) contacts: Vec<PublishedContact>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Contact {
+pub(crate) struct PublishedContact {
     /// Whether the member is this node.
     pub(crate) is_own: bool,
     /// Time of the last message from the member.

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use crate::api::config::Config;
 use crate::api::recorder::DatagramLabel;
+use crate::client::queue::Responder;
 use crate::engine::{DatagramCounters, Engine, EngineStatus, MembersVersion};
 use crate::runtime::clock::Moment;
-use crate::runtime::mailbox::{Mailbox, Responder};
-use crate::runtime::published::{Contact, Published};
+use crate::runtime::mailbox::Mailbox;
+use crate::runtime::published::{Published, PublishedContact};
 use crate::types::ids::{NodeId, Time};
 
 use super::state_warnings::StateWarnings;
@@ -185,10 +186,10 @@ fn publish_contacts(
     contacts.clear();
     for member in &mut published.status.members {
         let Some(node_id) = member.node_id.map(NodeId) else {
-            contacts.push(Contact::default());
+            contacts.push(PublishedContact::default());
             continue;
         };
-        contacts.push(Contact {
+        contacts.push(PublishedContact {
             is_own: node_id == own_id,
             heard_at: view.heard_at(node_id).map(&moment),
             suspected_at: suspicions(node_id).map(&moment),

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use crate::api::client::{NodeCondition, RawReply, RequestResult};
 use crate::api::error::{NODE_WAS_REMOVED, RequestError};
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::NodeCondition;
 use crate::api::status::Role;
+use crate::client::queue::Responder;
 use crate::engine::EngineStatus;
 use crate::types::encoding::output::Output;
 use crate::types::ids::Time;
-
-use super::mailbox::Responder;
 
 /// A fencing token, and the time from which the cluster may have marked the node down.
 pub(super) type Token = Option<(u64, Time)>;
@@ -45,7 +45,7 @@ impl TokenWaits {
             let is_met = match condition {
                 NodeCondition::Up => token.is_some(),
                 NodeCondition::Down(former) => token != Some(former),
-                NodeCondition::End => false,
+                NodeCondition::End | NodeCondition::CommandsEnded => false,
             };
             let result = if is_met {
                 let value = Some(Output::Json(json!(token)));

@@ -2,7 +2,7 @@
 
 use log::Level;
 
-use crate::threads::program_log::{self, Fields};
+use crate::client::extension::log;
 
 use super::error::Error;
 use super::format::Text;
@@ -24,7 +24,7 @@ impl Drop for Unpolled {
                 "nobody has waited for `{call}` of {name:?}, so the program has not received it; add \
                  `.wait()` or `.await`"
             );
-            program_log::write(Level::Error, "shared", text, Fields::default());
+            log(Level::Error, "shared", text);
         }
     }
 }

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 
-use super::connection::{Connection, Wait};
+use crate::client::Handle;
+
 use super::error::Error;
 use super::format::{Change, Page, Query, Text};
+use super::requester::{Requester, Wait};
 use super::value::decode_value;
 
 /// A value in a [`Map`](super::Map).
@@ -57,16 +59,16 @@ impl<V: DeserializeOwned> Versioned<V> {
     }
 }
 
-pub(super) enum Keys {
+pub(super) enum WatchedKeys {
     One(Text),
     Prefix(Text),
 }
 
 /// A call that waits for changes.
 pub(super) struct Watcher {
-    pub connection: Connection,
+    pub requester: Requester,
     pub map: Text,
-    pub keys: Keys,
+    pub keys: WatchedKeys,
     pub skips_other_types: bool,
 }
 
@@ -97,11 +99,11 @@ impl Pages {
 
 impl Watcher {
     pub async fn changes<V: DeserializeOwned>(self, mut since: u64) -> Result<Changes<V>, Error> {
-        let wait = self.connection.start_wait()?;
+        let wait = self.requester.start_wait()?;
         loop {
-            let (cluster_changes, time) = (self.connection.cluster_changes(), wait.check_time());
+            let (cluster_changes, time) = (self.requester.cluster_changes(), wait.check_time());
             let read = self.read(&wait, since).await;
-            if self.connection.cluster_changes() != cluster_changes {
+            if self.requester.cluster_changes() != cluster_changes {
                 // The versions of another cluster stand for other writes.
                 since = 0;
                 continue;
@@ -117,21 +119,23 @@ impl Watcher {
 
     /// Returns all pages as one, or `None` if nothing has changed for a few seconds.
     async fn read(&self, wait: &Wait, since: u64) -> Result<Option<Pages>, Error> {
-        let check_read_time = self.connection.timer();
+        let check_read_time = self.requester.timer();
         let Some(mut page) = self.first_page(wait, since).await? else { return Ok(None) };
         // A watch may have used its time for the wait, so its pages get the time of a request.
-        let check_watch_time = wait.connection.timer();
+        let check_watch_time = wait.requester.timer();
         // The first page has followed the commands of the client.
-        let (connection, mut all) = (wait.connection.detached(), Pages::default());
+        let (requester, mut all) = (wait.requester.with(Handle::detached), Pages::default());
         loop {
             let Page { after, base, has_more, pinned_at, .. } = page;
             all.add(page);
-            let (true, Keys::Prefix(prefix)) = (has_more, &self.keys) else { return Ok(Some(all)) };
+            let (true, WatchedKeys::Prefix(prefix)) = (has_more, &self.keys) else {
+                return Ok(Some(all));
+            };
             if since == 0 { check_read_time() } else { check_watch_time() }?;
             let (map, prefix, pinned_at) =
                 (self.map.clone(), prefix.clone(), pinned_at.or(Some(0)));
             let query = Query::Changes { map, prefix, after, base, pinned_at };
-            let Some(next) = connection.try_ask(&query).await? else { return Ok(Some(all)) };
+            let Some(next) = requester.try_ask(&query).await? else { return Ok(Some(all)) };
             page = next;
         }
     }
@@ -140,13 +144,13 @@ impl Watcher {
     async fn first_page(&self, wait: &Wait, after: u64) -> Result<Option<Page>, Error> {
         let (map, base) = (self.map.clone(), 0);
         let query = match &self.keys {
-            Keys::One(key) => Query::KeyChanges { map, key: key.clone(), after, base },
-            Keys::Prefix(prefix) => {
+            WatchedKeys::One(key) => Query::KeyChanges { map, key: key.clone(), after, base },
+            WatchedKeys::Prefix(prefix) => {
                 Query::Changes { map, prefix: prefix.clone(), after, base, pinned_at: Some(0) }
             }
         };
         if after == 0 {
-            wait.connection.ask(query).await.map(Some)
+            wait.requester.ask(query).await.map(Some)
         } else {
             wait.round(&query).await
         }

@@ -4,18 +4,19 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{RaftNode, Remote, monotonic_time};
+use crate::{Endpoint, RaftNode, Remote, monotonic_time};
 
-use super::claimant::{Watchdog, default_lease};
-use super::claimer::Claimer;
-use super::connection::Connection;
 use super::counter::Counter;
+use super::error::Error;
 use super::format::{Listing, MAX_LABEL_BYTES, Query, Text};
+use super::guards::ClaimClient;
 use super::listing::Structure;
 use super::lock::Lock;
 use super::map::Map;
 use super::operation::Operation;
+use super::protocol::{Watchdog, default_lease};
 use super::queue::Queue;
+use super::requester::Requester;
 use super::shards::Shards;
 use super::transaction::Transaction;
 
@@ -32,21 +33,25 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 /// A read sees the earlier writes of this client and its clones, even if nobody has waited for them. A
 /// structure exists as soon as it is used, and each kind has its own names.
 #[derive(Clone)]
-pub struct SharedClient(Claimer);
+pub struct SharedClient(ClaimClient);
 
 impl SharedClient {
     /// Creates a client at a member. Its locks, jobs and held keys end when the member is marked down, or
     /// cannot confirm them in time. The [guide](crate::guide::shared#when-an-owner-fails) has the
     /// limits.
     pub fn new(node: &RaftNode) -> SharedClient {
-        SharedClient(Claimer::new(Connection::member(node), None, default_label()))
+        SharedClient(ClaimClient::new(Requester::new(node.handle()), None, default_label()))
     }
 
     /// Creates a client in a process that is not a member. Its locks, jobs and held keys have a
     /// [lease](SharedClient::lease) of six maximum election timeouts, but at least five seconds.
     pub fn remote(cluster: &Remote) -> SharedClient {
         let lease = default_lease(cluster.config().max_election_time());
-        SharedClient(Claimer::new(Connection::remote(cluster), Some(lease), default_label()))
+        SharedClient(ClaimClient::new(
+            Requester::new(cluster.handle()),
+            Some(lease),
+            default_label(),
+        ))
     }
 
     /// Returns a client whose locks, jobs and held keys end if it cannot renew them for this time,
@@ -54,9 +59,9 @@ impl SharedClient {
     ///
     /// At a member, the lease replaces the failure detector. Its locks then survive short pauses.
     pub fn lease(&self, ttl: Duration) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.lease = Some(ttl.max(MIN_LEASE));
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.lease = Some(ttl.max(MIN_LEASE));
+        SharedClient(client)
     }
 
     /// Returns the lease of this client's locks and jobs, or `None` at a member without one.
@@ -70,9 +75,9 @@ impl SharedClient {
     ///
     /// The time of each claim starts when the program receives it, so a wait needs no calls.
     pub fn watchdog(&self, timeout: Duration) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.watchdog = Some(Arc::new(Watchdog::new(timeout)));
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.watchdog = Some(Arc::new(Watchdog::new(timeout)));
+        SharedClient(client)
     }
 
     /// Starts the time of the [`watchdog`](SharedClient::watchdog) again, for this client and its clones.
@@ -87,57 +92,62 @@ impl SharedClient {
     /// The former owner may then still be working. So use this only if each write checks the
     /// [fencing token](super::LockGuard::token).
     pub fn without_lock_delay(&self) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.has_lock_delay = false;
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.has_lock_delay = false;
+        SharedClient(client)
     }
 
     /// Returns a client whose locks, jobs and held keys show this text in
     /// [`Owner::label`](super::Owner::label). By default, it is `HOST:PID`. With more than
     /// [`MAX_LABEL_BYTES`](super::MAX_LABEL_BYTES), they fail.
     pub fn label(&self, label: impl Into<String>) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.label = label.into().into();
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.label = label.into().into();
+        SharedClient(client)
     }
 
     /// Returns a client that does not read its values back, for values that are JSON text already.
     #[doc(hidden)]
     pub fn for_json_text(&self) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.checks_values = false;
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.checks_values = false;
+        SharedClient(client)
     }
 
     /// Waits until the earlier commands have ended, including the releases of dropped guards, jobs and
-    /// waits. Fails with [`Error::Unread`](super::Error::Unread) if a write of this client has failed or
+    /// waits. Fails with [`Error::Unread`] if a write of this client has failed or
     /// was refused, and its result was dropped. Each such write is reported once. It also fails while an
     /// outage delays the report of a [finished](super::Job::finish) job.
     pub fn flush(&self) -> Operation<()> {
-        let (ended, claimer) = (self.0.connection.earlier_commands(), self.0.clone());
+        let (ended, client) = (self.earlier_commands(), self.0.clone());
         Operation::lazy(async move {
             ended.await?;
-            claimer.connection.take_failures()?;
-            claimer.check_finished_jobs()
+            client.requester.handle.take_failures().map_err(Error::Unread)?;
+            client.check_finished_jobs()
         })
     }
 
     /// Like `flush`, but leaves the failures to a later call.
-    pub(crate) fn earlier_commands(&self) -> Operation<()> {
-        Operation::lazy(self.0.connection.earlier_commands())
+    #[doc(hidden)]
+    pub fn earlier_commands(&self) -> Operation<()> {
+        let (barrier, client) = (self.0.requester.handle.barrier(), self.clone());
+        Operation::lazy(async move {
+            let (result, _client) = (barrier.await, client);
+            Ok(result?)
+        })
     }
 
     /// Returns a client whose requests and waits end after this time. By default, requests end after
     /// `request_timeout_ms`, and waits have no limit.
     ///
-    /// A wait ends with [`Error::TimedOut`](super::Error::TimedOut) after the cluster has confirmed
+    /// A wait ends with [`Error::TimedOut`] after the cluster has confirmed
     /// that nothing has happened. In an outage, the confirmation fails with
-    /// [`Error::Request`](super::Error::Request) after the same time again, but at least a second
+    /// [`Error::Request`] after the same time again, but at least a second
     /// and three election timeouts.
     pub fn within(&self, timeout: Duration) -> SharedClient {
-        let mut claimer = self.0.clone();
-        claimer.connection = claimer.connection.within(Some(timeout));
-        SharedClient(claimer)
+        let mut client = self.0.clone();
+        client.requester = client.requester.within(Some(timeout));
+        SharedClient(client)
     }
 
     /// Returns the map with this name, whose values have the type `V`.
@@ -147,7 +157,7 @@ impl SharedClient {
 
     /// Returns the counter with this name.
     pub fn counter(&self, name: impl Into<String>) -> Counter {
-        Counter::new(self.0.connection.clone(), name.into().into())
+        Counter::new(self.0.requester.clone(), name.into().into())
     }
 
     /// Returns the queue with this name, whose jobs have the type `J`.
@@ -175,13 +185,12 @@ impl SharedClient {
     /// a lock delay. They
     /// are sorted by kind and name. Thousands of them need several reads, between which they can change.
     pub fn list(&self) -> Operation<Vec<Structure>> {
-        let connection = self.0.connection.clone();
+        let requester = self.0.requester.clone();
         Operation::start(async move {
-            let (mut all, check_time) = (Vec::<Structure>::new(), connection.timer());
+            let (mut all, check_time) = (Vec::<Structure>::new(), requester.timer());
             loop {
                 let after = all.last().map(|last| (last.kind, last.name.as_str().into()));
-                let Listing { structures, has_more } =
-                    connection.ask(Query::List { after }).await?;
+                let Listing { structures, has_more } = requester.ask(Query::List { after }).await?;
                 all.extend(structures);
                 if !has_more {
                     return Ok(all);

@@ -3,26 +3,26 @@
 use std::convert::identity;
 use std::fmt;
 
-use super::connection::Connection;
 use super::format::{Action, Effect, Query, Text};
 use super::operation::Operation;
+use super::requester::Requester;
 use super::writes;
 
 /// A linearizable number, which starts at 0.
 #[derive(Clone)]
 pub struct Counter {
-    connection: Connection,
+    requester: Requester,
     pub(super) name: Text,
 }
 
 impl Counter {
-    pub(super) fn new(connection: Connection, name: Text) -> Counter {
-        Counter { connection, name }
+    pub(super) fn new(requester: Requester, name: Text) -> Counter {
+        Counter { requester, name }
     }
 
     /// Adds an amount, and returns the sum. An overflow is an error, and changes nothing.
     pub fn add(&self, amount: i64) -> Operation<i64> {
-        self.connection.write(
+        self.requester.write(
             &writes::ADD,
             Ok(Action::Add { counter: self.name.clone(), amount }),
             identity,
@@ -31,7 +31,7 @@ impl Counter {
 
     /// Sets the value.
     pub fn set(&self, value: i64) -> Operation<()> {
-        self.connection.commit_effect(
+        self.requester.commit_effect(
             &writes::SET,
             Ok(Effect::Set { counter: self.name.clone(), value }),
             drop,
@@ -40,8 +40,8 @@ impl Counter {
 
     /// Returns the value.
     pub fn get(&self) -> Operation<i64> {
-        let Counter { connection, name } = self.clone();
-        Operation::start(async move { connection.ask(Query::Counter { name }).await })
+        let Counter { requester, name } = self.clone();
+        Operation::start(async move { requester.ask(Query::Counter { name }).await })
     }
 }
 

@@ -8,9 +8,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
-use super::claimer::{Claimer, OwnedClaim};
 use super::error::{Error, Loss};
 use super::format::{Action, End, Query, Target, Text};
+use super::guards::{ClaimClient, OwnedClaim};
 use super::listing::Owner;
 use super::operation::Operation;
 use super::reply::millis;
@@ -25,21 +25,21 @@ use super::writes;
 /// to another system, and let this system refuse tokens below the highest one that it has seen.
 #[derive(Clone)]
 pub struct Lock {
-    claimer: Claimer,
+    client: ClaimClient,
     name: Text,
     value: Result<Option<Text>, Error>,
     at_least_ms: u64,
 }
 
 impl Lock {
-    pub(super) fn new(claimer: Claimer, name: Text) -> Lock {
-        Lock { claimer, name, value: Ok(None), at_least_ms: 0 }
+    pub(super) fn new(client: ClaimClient, name: Text) -> Lock {
+        Lock { client, name, value: Ok(None), at_least_ms: 0 }
     }
 
     /// Returns a handle that publishes a value while it owns the lock, such as the address of a
     /// leader. Others read it with [`owner`](Lock::owner).
     pub fn publishing<V: Serialize + DeserializeOwned>(&self, value: &V) -> Lock {
-        Lock { value: encode_value(value, self.claimer.checks_values).map(Some), ..self.clone() }
+        Lock { value: encode_value(value, self.client.checks_values).map(Some), ..self.clone() }
     }
 
     /// Returns a handle whose lock stays taken for this much cluster time, even if its owner releases it
@@ -60,9 +60,9 @@ impl Lock {
     }
 
     async fn claim(self, may_wait: bool) -> Result<LockGuard, Error> {
-        let Lock { claimer, name, value, at_least_ms } = self;
+        let Lock { client, name, value, at_least_ms } = self;
         let target = Target::Lock { name, may_wait, value: value?, at_least_ms };
-        Ok(LockGuard(claimer.acquire(target).await?.0))
+        Ok(LockGuard(client.acquire(target).await?.0))
     }
 
     /// Takes the lock if it is free, and never waits for a release. Like [`acquire`](Lock::acquire),
@@ -79,8 +79,8 @@ impl Lock {
 
     /// Returns the current owner. It may still wait for the lock delay.
     pub fn owner(&self) -> Operation<Option<Owner>> {
-        let (connection, lock) = (self.claimer.connection.clone(), self.name.clone());
-        Operation::start(async move { connection.ask(Query::Owner { lock }).await })
+        let (requester, lock) = (self.client.requester.clone(), self.name.clone());
+        Operation::start(async move { requester.ask(Query::Owner { lock }).await })
     }
 
     /// Takes the lock from the [`owner`](Lock::owner) with this token. Returns `false` if the lock
@@ -92,8 +92,8 @@ impl Lock {
     /// [`without_lock_delay`](super::SharedClient::without_lock_delay). This also ends the wait
     /// after an earlier break with the same token, or any [`LockDelay`](super::LockDelay).
     pub fn break_lock(&self, token: u64) -> Operation<bool> {
-        let (lock, has_delay) = (self.name.clone(), self.claimer.has_lock_delay);
-        self.claimer.connection.write(
+        let (lock, has_delay) = (self.name.clone(), self.client.has_lock_delay);
+        self.client.requester.write(
             &writes::BREAK_LOCK,
             Ok(Action::Break { lock, token, has_delay }),
             identity,

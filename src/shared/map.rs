@@ -9,13 +9,13 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::client::ledger::{Tracking, WriteKind};
+use crate::client::{Tracking, WriteKind};
 
 use super::attention::wait_for;
-use super::changes::{Changes, Keys, Versioned, Watcher};
-use super::claimer::{Claim, Claimer, OwnedClaim};
+use super::changes::{Changes, Versioned, WatchedKeys, Watcher};
 use super::error::{Error, Loss};
-use super::format::{Action, Effect, End, HeldClaim, HoldMode, Outcome, Query, Target, Text};
+use super::format::{Action, ClaimCondition, Effect, End, HoldMode, Outcome, Query, Target, Text};
+use super::guards::{ClaimClient, ClaimRef, OwnedClaim};
 use super::operation::Operation;
 use super::reply::{millis, required};
 use super::value::encode_value;
@@ -25,7 +25,7 @@ use super::writes;
 ///
 /// Each write gives its key a *version* that is greater than all earlier ones in the cluster.
 pub struct Map<V> {
-    claimer: Claimer,
+    client: ClaimClient,
     pub(super) name: Text,
     pub(super) ttl_ms: Option<u64>,
     skips_other_types: bool,
@@ -33,8 +33,8 @@ pub struct Map<V> {
 }
 
 impl<V> Map<V> {
-    pub(super) fn new(claimer: Claimer, name: Text) -> Map<V> {
-        Map { claimer, name, ttl_ms: None, skips_other_types: false, value_type: PhantomData }
+    pub(super) fn new(client: ClaimClient, name: Text) -> Map<V> {
+        Map { client, name, ttl_ms: None, skips_other_types: false, value_type: PhantomData }
     }
 
     /// Returns a handle whose writes expire after this much cluster time, unless their key is written
@@ -76,10 +76,9 @@ impl<V> Map<V> {
     /// Returns the rest of a key's time to live, or `None` if it has none or is missing. The time can be up
     /// to a second too long.
     pub fn time_left(&self, key: &str) -> Operation<Option<Duration>> {
-        let (connection, map, key) =
-            (self.claimer.connection.clone(), self.name.clone(), key.into());
+        let (requester, map, key) = (self.client.requester.clone(), self.name.clone(), key.into());
         Operation::start(async move {
-            let time_ms: Option<u64> = connection.ask(Query::TimeLeft { map, key }).await?;
+            let time_ms: Option<u64> = requester.ask(Query::TimeLeft { map, key }).await?;
             Ok(time_ms.map(Duration::from_millis))
         })
     }
@@ -89,14 +88,14 @@ impl<V> Map<V> {
     pub fn renew(&self, key: &str, ttl: Duration) -> Operation<bool> {
         let expire =
             Action::Expire { map: self.name.clone(), key: key.into(), ttl_ms: millis(ttl) };
-        self.claimer.connection.write(&writes::RENEW, Ok(expire), identity)
+        self.client.requester.write(&writes::RENEW, Ok(expire), identity)
     }
 
     pub(super) fn encode(&self, value: &V) -> Result<Text, Error>
     where
         V: Serialize + DeserializeOwned,
     {
-        encode_value(value, self.claimer.checks_values)
+        encode_value(value, self.client.checks_values)
     }
 
     fn write<T: 'static>(
@@ -108,28 +107,28 @@ impl<V> Map<V> {
         finish: fn(Option<u64>) -> T,
     ) -> Operation<T> {
         if let Ok(None) = value {
-            self.claimer.forget_key(&self.name, key);
+            self.client.forget_key(&self.name, key);
         }
         let write = value.and_then(|value| {
             // A missing key may be one that this client has lost.
             if expected == Some(0) {
-                self.claimer.claim_of_key(&self.name, key)?;
+                self.client.claim_of_key(&self.name, key)?;
             }
             let ttl_ms = self.ttl_ms.filter(|_| value.is_some());
             Ok(Action::Write { map: self.name.clone(), key: key.into(), value, expected, ttl_ms })
         });
-        self.claimer.connection.write(kind, write, finish)
+        self.client.requester.write(kind, write, finish)
     }
 }
 
 impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// Returns the value of a key.
     pub fn get(&self, key: &str) -> Operation<Option<Versioned<V>>> {
-        let (connection, map) = (self.claimer.connection.clone(), self.name.clone());
+        let (requester, map) = (self.client.requester.clone(), self.name.clone());
         let key = Text::from(key);
         Operation::start(async move {
             let query = Query::Get { map: map.clone(), key: key.clone() };
-            let item: Option<(u64, String)> = connection.ask(query).await?;
+            let item: Option<(u64, String)> = requester.ask(query).await?;
             item.map(|(version, json)| Versioned::decode(&map, &key, version, &json)).transpose()
         })
     }
@@ -137,20 +136,20 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// Sets a key, and returns its version. If this client has [held](Map::hold) the key and lost it, the
     /// call fails with [`Error::Lost`], until the client holds the key again or removes it.
     pub fn put(&self, key: &str, value: &V) -> Operation<u64> {
-        if let Some(claim) = self.claimer.claim_of_key(&self.name, key).transpose() {
+        if let Some(claim) = self.client.claim_of_key(&self.name, key).transpose() {
             return self.put_if_held(claim, key, value);
         }
         self.write(&writes::PUT, key, self.encode(value).map(Some), None, Option::unwrap_or_default)
     }
 
-    fn put_if_held(&self, claim: Result<Claim, Error>, key: &str, value: &V) -> Operation<u64> {
+    fn put_if_held(&self, claim: Result<ClaimRef, Error>, key: &str, value: &V) -> Operation<u64> {
         let action = claim.clone().and_then(|claim| {
             let (map, key, value) = (self.name.clone(), key.into(), self.encode(value)?);
             let effects = vec![Effect::Put { map, key, value, ttl_ms: None }];
-            let claims = vec![HeldClaim { id: claim.id, is_done: false }];
+            let claims = vec![ClaimCondition { id: claim.id, is_done: false }];
             Ok(Action::transaction(claims, effects))
         });
-        let sent = self.claimer.connection.start_write(Tracking::Write(&writes::PUT_HELD), action);
+        let sent = self.client.requester.start_write(Tracking::Write(&writes::PUT_HELD), action);
         Operation::lazy(async move {
             match sent.await? {
                 Outcome::Committed { mut versions, .. } => required(versions.pop()),
@@ -200,10 +199,10 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         value: &V,
         mode: HoldMode,
     ) -> impl Future<Output = Result<HeldKey, Error>> + use<V> {
-        let (Map { claimer, name: map, .. }, key, value) =
+        let (Map { client, name: map, .. }, key, value) =
             (self.clone(), key.into(), self.encode(value));
         async move {
-            Ok(HeldKey(claimer.acquire(Target::Key { map, key, value: value?, mode }).await?.0))
+            Ok(HeldKey(client.acquire(Target::Key { map, key, value: value?, mode }).await?.0))
         }
     }
 
@@ -213,18 +212,18 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// No change is missed, also across snapshots and restarts, but only the newest value of a key
     /// is reported. A wait costs nothing while other maps are written.
     pub fn changes_since(&self, version: u64) -> Operation<Changes<V>> {
-        self.watch(Keys::Prefix(Text::default()), version)
+        self.watch(WatchedKeys::Prefix(Text::default()), version)
     }
 
     /// Like [`changes_since`](Map::changes_since), for one key. A wait costs nothing while other
     /// keys are written.
     pub fn key_changes_since(&self, key: &str, version: u64) -> Operation<Changes<V>> {
-        self.watch(Keys::One(key.into()), version)
+        self.watch(WatchedKeys::One(key.into()), version)
     }
 
-    fn watch(&self, keys: Keys, version: u64) -> Operation<Changes<V>> {
-        let Map { claimer, name: map, skips_other_types, .. } = self.clone();
-        let watcher = Watcher { connection: claimer.connection, map, keys, skips_other_types };
+    fn watch(&self, keys: WatchedKeys, version: u64) -> Operation<Changes<V>> {
+        let Map { client, name: map, skips_other_types, .. } = self.clone();
+        let watcher = Watcher { requester: client.requester, map, keys, skips_other_types };
         Operation::start(watcher.changes(version))
     }
 }
@@ -242,9 +241,9 @@ impl<V> Prefix<V> {
 
     /// Removes all these keys in one command, and returns their number.
     pub fn remove_all(&self) -> Operation<usize> {
-        let ((map, prefix), claimer) = (self.parts(), &self.map.claimer);
-        claimer.forget_prefix(&map, &prefix);
-        claimer.connection.write(
+        let ((map, prefix), client) = (self.parts(), &self.map.client);
+        client.forget_prefix(&map, &prefix);
+        client.requester.write(
             &writes::REMOVE_ALL,
             Ok(Action::RemovePrefix { map, prefix }),
             identity,
@@ -254,13 +253,13 @@ impl<V> Prefix<V> {
     /// Like [`Map::time_left`], for those of these keys that expire. Thousands of them need several
     /// reads, between which they can change.
     pub fn times_left(&self) -> Operation<BTreeMap<String, Duration>> {
-        let ((map, prefix), connection) = (self.parts(), self.map.claimer.connection.clone());
+        let ((map, prefix), requester) = (self.parts(), self.map.client.requester.clone());
         Operation::start(async move {
             let (mut all, mut first, check_time) =
-                (BTreeMap::new(), prefix.clone(), connection.timer());
+                (BTreeMap::new(), prefix.clone(), requester.timer());
             loop {
                 let query = Query::TimesLeft { map: map.clone(), prefix: prefix.clone(), first };
-                let page: Vec<(Text, u64)> = connection.ask(query).await?;
+                let page: Vec<(Text, u64)> = requester.ask(query).await?;
                 let Some((last, _)) = page.last() else { return Ok(all) };
                 check_time()?;
                 first = format!("{}\0", &**last).into();
@@ -274,8 +273,8 @@ impl<V> Prefix<V> {
     /// Returns the number of these keys. The node counts them, and sends none.
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> Operation<usize> {
-        let Prefix { map: Map { claimer, name: map, .. }, prefix } = self.clone();
-        Operation::start(async move { claimer.connection.ask(Query::Count { map, prefix }).await })
+        let Prefix { map: Map { client, name: map, .. }, prefix } = self.clone();
+        Operation::start(async move { client.requester.ask(Query::Count { map, prefix }).await })
     }
 }
 
@@ -283,7 +282,7 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Prefix<V> {
     /// Like [`Map::changes_since`], for these keys. With version 0, returns all of them at once. The
     /// node checks a wait after writes to any key of the map.
     pub fn changes_since(&self, version: u64) -> Operation<Changes<V>> {
-        self.map.watch(Keys::Prefix(self.prefix.clone()), version)
+        self.map.watch(WatchedKeys::Prefix(self.prefix.clone()), version)
     }
 }
 
@@ -324,7 +323,7 @@ impl HeldKey {
 
 impl<V> Clone for Map<V> {
     fn clone(&self) -> Map<V> {
-        Map { claimer: self.claimer.clone(), name: self.name.clone(), ..*self }
+        Map { client: self.client.clone(), name: self.name.clone(), ..*self }
     }
 }
 

@@ -24,32 +24,32 @@
 // - `state` is the state machine, and `format` contains its commands and queries. `legacy` converts
 //   those of earlier releases.
 // - `client` creates the handles in `map`, `counter`, `lock`, `queue` and `transaction`. They send
-//   their requests through a `connection`, and return an `operation`. `changes` reads and watches a
+//   their requests through a `requester`, and return an `operation`. `changes` reads and watches a
 //   map, `listing` describes the structures, and `value` and `reply` convert values and replies. `writes`
 //   recognizes the refusal in a reply that nobody reads.
-// - Locks, jobs and held keys are claims. The `claimant` makes all decisions about them, without I/O.
-//   The `keeper` sends its requests, and `claimer` has the futures and guards of the program.
+// - Locks, jobs and held keys are claims. The `protocol` makes all decisions about them, without I/O.
+//   The `driver` sends its requests, and `guards` has the futures and guards of the program.
 //   `attention` notices a call for which nobody waits.
-// - `shards` divides work with locks and held keys.
-// - `tests` runs `state` and `claimant` with faults.
+// - `shards` divides work with locks and held keys. It runs in the same driver.
+// - `tests` runs `state` and `protocol` with faults.
 
 mod attention;
 mod changes;
-mod claimant;
-mod claimer;
 mod client;
-mod connection;
 mod counter;
+mod driver;
 mod error;
 mod format;
-mod keeper;
+mod guards;
 mod legacy;
 mod listing;
 mod lock;
 mod map;
 mod operation;
+mod protocol;
 mod queue;
 mod reply;
+mod requester;
 mod shards;
 mod state;
 #[cfg(test)]
@@ -60,7 +60,6 @@ mod writes;
 
 pub use self::changes::{Changes, Versioned};
 pub use self::client::SharedClient;
-pub use self::connection::MAX_WAITS;
 pub use self::counter::Counter;
 pub use self::error::{Error, Loss};
 pub use self::format::{MAX_CLAIMS, MAX_LABEL_BYTES, MAX_LISTED, MAX_NAME_BYTES};
@@ -70,6 +69,7 @@ pub use self::lock::{Lock, LockGuard};
 pub use self::map::{HeldKey, Map, Prefix};
 pub use self::operation::Operation;
 pub use self::queue::{Job, Queue, SetAsideJob};
+pub use self::requester::MAX_WAITS;
 pub use self::shards::{MAX_SHARDS, Shard, Shards};
 pub use self::state::Shared;
 pub use self::transaction::{Committed, Held, Transaction};

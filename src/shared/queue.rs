@@ -10,9 +10,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
-use super::claimer::{Claimer, OwnedClaim};
 use super::error::{Error, Loss};
 use super::format::{self, Action, Effect, End, MAX_DELAYS, Outcome, Query, Target, Text};
+use super::guards::{ClaimClient, OwnedClaim};
 use super::listing::{JobState, ListedJob};
 use super::operation::Operation;
 use super::reply::millis;
@@ -29,7 +29,7 @@ const DEFAULT_DELAYS_MS: [u64; 5] = [0, 5_000, 30_000, 150_000, 300_000];
 /// first time, it returns to its place at once. After that, it returns to the end of the queue after
 /// a [delay](Queue::delays). So a bad job does not stop the others.
 pub struct Queue<J> {
-    claimer: Claimer,
+    client: ClaimClient,
     pub(super) name: Text,
     max_attempts: Option<u32>,
     delays_ms: Vec<u64>,
@@ -62,9 +62,9 @@ impl SetAsideJob {
 }
 
 impl<J> Queue<J> {
-    pub(super) fn new(claimer: Claimer, name: Text) -> Queue<J> {
+    pub(super) fn new(client: ClaimClient, name: Text) -> Queue<J> {
         Queue {
-            claimer,
+            client,
             name,
             max_attempts: None,
             delays_ms: DEFAULT_DELAYS_MS.into(),
@@ -90,40 +90,40 @@ impl<J> Queue<J> {
     /// Returns a page of up to 1,000 jobs whose ids are above `after`, by id. Start with 0, and continue with
     /// the last id until a page is empty.
     pub fn jobs(&self, state: JobState, after: u64) -> Operation<Vec<ListedJob>> {
-        let Queue { claimer, name: queue, .. } = self.clone();
-        Operation::start(async move {
-            claimer.connection.ask(Query::Jobs { queue, state, after }).await
-        })
+        let Queue { client, name: queue, .. } = self.clone();
+        Operation::start(
+            async move { client.requester.ask(Query::Jobs { queue, state, after }).await },
+        )
     }
 
     /// Removes a job in any state. Its worker loses it, but may have done it already. Returns `false` if the
     /// queue has no such job.
     pub fn cancel(&self, id: u64) -> Operation<bool> {
         let cancel = Action::Cancel { queue: self.name.clone(), id: Some(id) };
-        self.claimer.connection.write(&writes::CANCEL, Ok(cancel), |count: usize| count > 0)
+        self.client.requester.write(&writes::CANCEL, Ok(cancel), |count: usize| count > 0)
     }
 
     /// [Cancels](Queue::cancel) all jobs, also those that were set aside, and returns their number.
     pub fn clear(&self) -> Operation<usize> {
         let cancel = Action::Cancel { queue: self.name.clone(), id: None };
-        self.claimer.connection.write(&writes::CLEAR, Ok(cancel), identity)
+        self.client.requester.write(&writes::CLEAR, Ok(cancel), identity)
     }
 
     /// Returns the number of jobs that wait for a worker or for the end of a delay.
     pub fn waiting(&self) -> Operation<usize> {
-        let Queue { claimer, name: queue, .. } = self.clone();
-        Operation::start(async move { claimer.connection.ask(Query::Length { queue }).await })
+        let Queue { client, name: queue, .. } = self.clone();
+        Operation::start(async move { client.requester.ask(Query::Length { queue }).await })
     }
 
     /// Returns the jobs that were set aside, by id. They stay until you retry or discard them.
     pub fn set_aside(&self) -> Operation<Vec<SetAsideJob>> {
-        let Queue { claimer, name, .. } = self.clone();
+        let Queue { client, name, .. } = self.clone();
         Operation::start(async move {
-            let (mut all, check_time) = (Vec::<SetAsideJob>::new(), claimer.connection.timer());
+            let (mut all, check_time) = (Vec::<SetAsideJob>::new(), client.requester.timer());
             loop {
                 let after = all.last().map_or(0, |job| job.id);
                 let query = Query::SetAside { queue: name.clone(), after };
-                let page: Vec<format::Job> = claimer.connection.ask(query).await?;
+                let page: Vec<format::Job> = client.requester.ask(query).await?;
                 if page.is_empty() {
                     return Ok(all);
                 }
@@ -142,13 +142,13 @@ impl<J> Queue<J> {
     /// such job is set aside.
     pub fn retry(&self, id: u64) -> Operation<bool> {
         let retry = Action::Retry { queue: self.name.clone(), number: id };
-        self.claimer.connection.write(&writes::RETRY, Ok(retry), identity)
+        self.client.requester.write(&writes::RETRY, Ok(retry), identity)
     }
 
     /// Removes a job that was set aside. Returns `false` if no such job is set aside.
     pub fn discard(&self, id: u64) -> Operation<bool> {
         let discard = Action::Discard { queue: self.name.clone(), number: id };
-        self.claimer.connection.write(&writes::DISCARD, Ok(discard), identity)
+        self.client.requester.write(&writes::DISCARD, Ok(discard), identity)
     }
 
     pub(super) fn push_effect(&self, delay: Duration, job: &J) -> Result<Effect, Error>
@@ -156,16 +156,16 @@ impl<J> Queue<J> {
         J: Serialize + DeserializeOwned,
     {
         let (queue, delay_ms) = (self.name.clone(), millis(delay));
-        Ok(Effect::Push { queue, job: encode_value(job, self.claimer.checks_values)?, delay_ms })
+        Ok(Effect::Push { queue, job: encode_value(job, self.client.checks_values)?, delay_ms })
     }
 }
 
 impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// Appends a job, and returns its id.
     pub fn push(&self, job: &J) -> Operation<u64> {
-        let push = encode_value(job, self.claimer.checks_values)
+        let push = encode_value(job, self.client.checks_values)
             .map(|job| Action::Push { queue: self.name.clone(), job });
-        self.claimer.connection.write(&writes::PUSH, push, identity)
+        self.client.requester.write(&writes::PUSH, push, identity)
     }
 
     /// Appends a job after this much cluster time. The call ends as soon as the cluster has stored
@@ -175,7 +175,7 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
             Outcome::Committed { mut jobs, .. } => jobs.pop().unwrap_or(0),
             _ => 0,
         };
-        self.claimer.connection.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job), id)
+        self.client.requester.commit_effect(&writes::PUSH_AFTER, self.push_effect(delay, job), id)
     }
 
     /// Waits for the next job. Workers receive jobs in the order of their calls.
@@ -183,10 +183,10 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     /// For a job of another type, the call fails with [`Error::Value`], and the job returns like any
     /// job that is not done. So call it again.
     pub fn take(&self) -> Operation<Job<J>> {
-        let Queue { claimer, name, max_attempts, delays_ms, .. } = self.clone();
+        let Queue { client, name, max_attempts, delays_ms, .. } = self.clone();
         wait_for("take", &self.name, async move {
             let target = Target::Job { queue: name.clone(), max_attempts, delays_ms };
-            let (claim, state) = claimer.acquire(target).await?;
+            let (claim, state) = client.acquire(target).await?;
             match decode_value(&state.job.unwrap_or_default(), || format!("a job in {name:?}")) {
                 Ok(value) => Ok(Job { claim, attempt: state.attempts.saturating_add(1), value }),
                 Err(error) => {
@@ -283,8 +283,8 @@ impl<J> Deref for Job<J> {
 
 impl<J> Clone for Queue<J> {
     fn clone(&self) -> Queue<J> {
-        let (claimer, name) = (self.claimer.clone(), self.name.clone());
-        Queue { claimer, name, delays_ms: self.delays_ms.clone(), ..*self }
+        let (client, name) = (self.client.clone(), self.name.clone());
+        Queue { client, name, delays_ms: self.delays_ms.clone(), ..*self }
     }
 }
 

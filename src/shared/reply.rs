@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use crate::RequestError;
-use crate::types::encoding::output::Output;
+use crate::client::Output;
 
 use super::error::{Error, Loss};
 use super::format::{self, Refusal, refusal};

@@ -3,8 +3,8 @@
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::api::client::ledger::WriteKind;
-use crate::types::encoding::output::Output;
+use crate::client::Output;
+use crate::client::WriteKind;
 
 use super::error::{Error, Loss};
 use super::format::{Outcome, parse_reply};

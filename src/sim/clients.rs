@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::client::{Reply, Request, RequestKind};
 use crate::api::entry::Entry;
 use crate::api::error::RequestError;
+use crate::api::reply::Reply;
+use crate::api::request::{Request, RequestKind};
 use crate::remote::call::Call as RemoteCall;
 use crate::sim::checker::{Property, PropertyResult, PropertyViolation, broken, ensure};
 use crate::types::ids::Term;

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use crate::api::client::StateReader;
+use crate::api::request::StateReader;
 use crate::api::state_machine::StateMachine;
 use crate::sim::checker::{Property, PropertyResult, ensure};
 

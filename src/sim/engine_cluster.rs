@@ -13,8 +13,9 @@
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use crate::api::client::{RawReply, Reply, Request};
 use crate::api::error::RequestError;
+use crate::api::reply::{RawReply, Reply};
+use crate::api::request::Request;
 use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::TraceRecord;
 use crate::cluster::peers::PeerConfig;

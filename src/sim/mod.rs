@@ -164,7 +164,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::api::state_machine::sealed::IntoStateMachine;
 use crate::cluster::BacklogLimit;
 use crate::rsm::SESSION_SPAN;

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;

@@ -7,8 +7,9 @@ use std::rc::Rc;
 
 use serde_json::Value;
 
-use crate::api::client::{RawReply, Request, RequestResult};
 use crate::api::error::RequestError;
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::Request;
 use crate::api::status::Role;
 use crate::engine::Engine;
 use crate::remote::call::{Call, Lane};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::EngineConfig;
 use crate::types::ids::Time;
 

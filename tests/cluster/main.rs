@@ -5,6 +5,7 @@ mod common;
 
 mod addresses;
 mod api;
+#[cfg(feature = "shared")]
 mod claims;
 mod comparisons;
 mod config;
@@ -19,30 +20,40 @@ mod faults;
 mod feature_levels;
 mod hostile;
 mod inline_apply;
+#[cfg(feature = "shared")]
 mod large_reads;
+#[cfg(feature = "shared")]
 mod locks;
+#[cfg(feature = "shared")]
 mod machine_kinds;
 mod members_under_load;
 mod membership;
 mod memory_loss;
 mod monitoring;
+#[cfg(feature = "shared")]
 mod new_clusters;
 mod outages;
 mod persistent_machines;
 mod priorities;
 mod released_data;
+#[cfg(feature = "shared")]
 mod released_states;
+#[cfg(feature = "shared")]
 mod released_structures;
 mod remote;
 mod remote_identity;
 mod remote_lifetime;
+#[cfg(feature = "shared")]
 mod remote_paths;
 mod remote_room;
+#[cfg(feature = "shared")]
 mod repairs;
 mod requests;
 mod restores;
 mod sealed;
+#[cfg(feature = "shared")]
 mod shards;
+#[cfg(feature = "shared")]
 mod shared;
 mod slow_machines;
 mod slow_shutdown;
@@ -51,14 +62,15 @@ mod splits;
 mod state_and_log;
 mod state_fields;
 mod state_machine;
-#[cfg(target_os = "linux")]
+#[cfg(all(feature = "shared", target_os = "linux"))]
 mod structures;
-mod syncs;
 mod ticks;
 mod transfers;
 mod typed;
 mod typed_checks;
+#[cfg(feature = "shared")]
 mod unwaited;
 mod upgrades;
+#[cfg(feature = "shared")]
 mod values;
 mod workers;

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use kontiki::shared::{self, Shared, SharedClient};
-use kontiki::{BoxError, Entry, Fatal, RaftNode, Remote, Replicated, Restorable, export};
+use kontiki::{BoxError, Entry, Fatal, RaftNode, Remote, Replicated, Restorable, Topic, export};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
@@ -90,9 +90,11 @@ fn an_operator_can_end_the_wait_after_a_restore() {
 
 /// Forwards neither `next_tick` nor `on_cluster_restore`.
 #[derive(Default)]
-struct Wrapper<const FORWARDS_TICKS: bool>(Shared);
+struct Wrapper<const FORWARDS_TICKS: bool, const FORWARDS_CHANGES: bool>(Shared);
 
-impl<const FORWARDS_TICKS: bool> Replicated for Wrapper<FORWARDS_TICKS> {
+impl<const FORWARDS_TICKS: bool, const FORWARDS_CHANGES: bool> Replicated
+    for Wrapper<FORWARDS_TICKS, FORWARDS_CHANGES>
+{
     type Command = <Shared as Replicated>::Command;
     type Reply = <Shared as Replicated>::Reply;
 
@@ -104,6 +106,10 @@ impl<const FORWARDS_TICKS: bool> Replicated for Wrapper<FORWARDS_TICKS> {
         self.0.on_query(query)
     }
 
+    fn take_changes(&mut self) -> Vec<Topic> {
+        if FORWARDS_CHANGES { self.0.take_changes() } else { Vec::new() }
+    }
+
     fn on_tick(&mut self, time: Duration, index: u64) {
         if FORWARDS_TICKS {
             self.0.on_tick(time, index);
@@ -111,7 +117,9 @@ impl<const FORWARDS_TICKS: bool> Replicated for Wrapper<FORWARDS_TICKS> {
     }
 }
 
-impl<const FORWARDS_TICKS: bool> Restorable for Wrapper<FORWARDS_TICKS> {
+impl<const FORWARDS_TICKS: bool, const FORWARDS_CHANGES: bool> Restorable
+    for Wrapper<FORWARDS_TICKS, FORWARDS_CHANGES>
+{
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
         self.0.save_snapshot()
     }
@@ -121,8 +129,10 @@ impl<const FORWARDS_TICKS: bool> Restorable for Wrapper<FORWARDS_TICKS> {
     }
 }
 
-fn put_expiring<const FORWARDS_TICKS: bool>() -> (RaftNode, shared::Map<u8>) {
-    let config = single_node_config().state_machine(|_| Wrapper::<FORWARDS_TICKS>::default());
+fn put_expiring<const FORWARDS_TICKS: bool, const FORWARDS_CHANGES: bool>()
+-> (RaftNode, shared::Map<u8>) {
+    let config = single_node_config()
+        .state_machine(|_| Wrapper::<FORWARDS_TICKS, FORWARDS_CHANGES>::default());
     let node = start_node(&config, "single");
     let map = SharedClient::remote(&Remote::connect(&config).unwrap()).map::<u8>("map");
     map.expiring(ms(50)).put("key", &1).wait().unwrap();
@@ -131,13 +141,20 @@ fn put_expiring<const FORWARDS_TICKS: bool>() -> (RaftNode, shared::Map<u8>) {
 
 #[test]
 fn a_key_expires_in_a_wrapper_that_does_not_forward_next_tick() {
-    let (_node, map) = put_expiring::<true>();
+    let (_node, map) = put_expiring::<true, true>();
     until("the expiry", || map.get("key").wait() == Ok(None));
 }
 
 #[test]
 fn a_wrapper_that_hides_the_ticks_causes_an_error_in_the_log() {
     captured_log();
-    let _running = put_expiring::<false>();
+    let _running = put_expiring::<false, true>();
     until("the error", || captured_log().iter().any(|it| it.1.contains("not forward `on_tick`")));
+}
+
+#[test]
+fn a_wrapper_that_hides_the_changes_answers_no_read() {
+    let (_node, map) = put_expiring::<true, false>();
+    let error = map.get("key").wait().unwrap_err().to_string();
+    assert!(error.contains("does not forward `take_changes`"), "{error}");
 }

@@ -1,14 +1,10 @@
 //! A remote client stays with its cluster after a split, and follows it after a restore.
 
-use std::collections::BTreeMap;
-use std::{fs, thread};
+use std::fs;
 
-use kontiki::shared::{Error, Loss, Shared, SharedClient};
-use kontiki::{Config, Health, Remote, Request, RequestError, export};
+use kontiki::{Config, Health, Remote, Request, RequestError};
 use serde_json::json;
 
-use crate::common::single::without_deadlock;
-use crate::common::temp_dir::TempDir;
 use crate::common::{Cluster, ClusterBuilder, TIMEOUT, address, ask, ms, state, until};
 
 /// Returns a cluster that has grown from one node, whose config still names only itself.
@@ -87,53 +83,6 @@ fn a_client_that_reaches_only_the_node_with_the_split_gets_an_error_that_names_i
     assert_eq!(ask(cluster.node(0), Request::local(&json!(null))).value["entries"], 0);
 }
 
-/// Restores a backup on the first node, and adds this number of further nodes, while a client holds
-/// a lock and watches a map.
-fn follow_restore(added: usize) {
-    let keys = json!({"tick_ms": 100, "request_timeout_ms": 30_000});
-    let machine = |config: Config| config.state_machine(|_| Shared::default());
-    let mut cluster = ClusterBuilder::voters(3).keys(keys).configure(machine).durable().start();
-    let (remote, folder) = (connect(&cluster), TempDir::new());
-    let shared = SharedClient::remote(&remote).lease(10 * TIMEOUT);
-    let map = shared.map::<u32>("map");
-    // The backup contains the lock, so its renewals would succeed.
-    let guard = shared.lock("lock").acquire().wait().unwrap();
-    map.put("kept", &1).wait().unwrap();
-    let backup = folder.path().join("backup");
-    until("a backup", || remote.backup(&backup, |_, _| {}).is_ok());
-    let version = (0..20).map(|value| map.put("undone", &value).wait().unwrap()).max().unwrap();
-    let watch = map.changes_since(version);
-    let watcher = thread::spawn(move || watch.wait());
-
-    (0..3).for_each(|node_index| cluster.drop_node(node_index));
-    (0..3).for_each(|node_index| fs::remove_dir_all(cluster.folder(node_index)).unwrap());
-    export(&backup, cluster.folder(0)).unwrap();
-    cluster.restart(0);
-    for node_index in 1..=added {
-        cluster.restart(node_index);
-        ask(cluster.node(0), cluster.add_request(node_index));
-    }
-
-    assert_eq!(shared.counter("after").add(1).wait(), Ok(1));
-    until("the loss of the lock", || !guard.is_held());
-    assert_eq!(guard.release().wait(), Err(Error::Lost(Loss::Outage)));
-    let changes = without_deadlock("the watch", || watcher.join().unwrap()).unwrap();
-    let mut copy = BTreeMap::from([("undone".to_string(), 19)]);
-    changes.apply_to(&mut copy);
-    assert_eq!(copy, BTreeMap::from([("kept".to_string(), 1)]));
-    assert_eq!(remote.cluster_changes(), 1);
-}
-
-#[test]
-fn a_client_follows_a_restore_but_loses_its_lock_and_restarts_its_watch() {
-    follow_restore(2);
-}
-
-#[test]
-fn a_client_follows_a_restore_while_only_the_first_node_runs() {
-    follow_restore(0);
-}
-
 /// The removed node still runs, and may answer the next client first.
 #[test]
 fn a_new_client_adds_a_node_directly_after_its_removal() {
@@ -143,5 +92,65 @@ fn a_new_client_adds_a_node_directly_after_its_removal() {
         let follower = 1 - cluster.wait_leader();
         send(&connect(&cluster), Request::remove_member(&cluster.names[follower])).unwrap();
         send(&connect(&cluster), cluster.add_request(follower)).unwrap();
+    }
+}
+
+#[cfg(feature = "shared")]
+mod with_shared {
+    use std::collections::BTreeMap;
+    use std::thread;
+
+    use kontiki::export;
+    use kontiki::shared::{Error, Loss, Shared, SharedClient};
+
+    use super::*;
+    use crate::common::single::without_deadlock;
+    use crate::common::temp_dir::TempDir;
+
+    /// Restores a backup on the first node, and adds this number of further nodes, while a client holds
+    /// a lock and watches a map.
+    fn follow_restore(added: usize) {
+        let keys = json!({"tick_ms": 100, "request_timeout_ms": 30_000});
+        let machine = |config: Config| config.state_machine(|_| Shared::default());
+        let mut cluster = ClusterBuilder::voters(3).keys(keys).configure(machine).durable().start();
+        let (remote, folder) = (connect(&cluster), TempDir::new());
+        let shared = SharedClient::remote(&remote).lease(10 * TIMEOUT);
+        let map = shared.map::<u32>("map");
+        // The backup contains the lock, so its renewals would succeed.
+        let guard = shared.lock("lock").acquire().wait().unwrap();
+        map.put("kept", &1).wait().unwrap();
+        let backup = folder.path().join("backup");
+        until("a backup", || remote.backup(&backup, |_, _| {}).is_ok());
+        let version = (0..20).map(|value| map.put("undone", &value).wait().unwrap()).max().unwrap();
+        let watch = map.changes_since(version);
+        let watcher = thread::spawn(move || watch.wait());
+
+        (0..3).for_each(|node_index| cluster.drop_node(node_index));
+        (0..3).for_each(|node_index| fs::remove_dir_all(cluster.folder(node_index)).unwrap());
+        export(&backup, cluster.folder(0)).unwrap();
+        cluster.restart(0);
+        for node_index in 1..=added {
+            cluster.restart(node_index);
+            ask(cluster.node(0), cluster.add_request(node_index));
+        }
+
+        assert_eq!(shared.counter("after").add(1).wait(), Ok(1));
+        until("the loss of the lock", || !guard.is_held());
+        assert_eq!(guard.release().wait(), Err(Error::Lost(Loss::Outage)));
+        let changes = without_deadlock("the watch", || watcher.join().unwrap()).unwrap();
+        let mut copy = BTreeMap::from([("undone".to_string(), 19)]);
+        changes.apply_to(&mut copy);
+        assert_eq!(copy, BTreeMap::from([("kept".to_string(), 1)]));
+        assert_eq!(remote.cluster_changes(), 1);
+    }
+
+    #[test]
+    fn a_client_follows_a_restore_but_loses_its_lock_and_restarts_its_watch() {
+        follow_restore(2);
+    }
+
+    #[test]
+    fn a_client_follows_a_restore_while_only_the_first_node_runs() {
+        follow_restore(0);
     }
 }

@@ -2,8 +2,7 @@
 
 use std::thread;
 
-use kontiki::shared::SharedClient;
-use kontiki::{Client, Entry, Fatal, Pending, Remote, Replicated, RequestError};
+use kontiki::{Pending, Remote, RequestError};
 use serde_json::json;
 
 use crate::common::proxy::{Path, Proxy};
@@ -67,32 +66,6 @@ fn close_reports_a_command_that_has_failed_unnoticed() {
 }
 
 #[test]
-fn close_reports_dropped_writes_that_were_never_queued() {
-    let (_cluster, _proxy, remote) = connect();
-    let (queue, typed) =
-        (SharedClient::remote(&remote).queue("jobs"), Client::<Text>::remote(&remote));
-    // The first exceeds `max_value_bytes`, and the second the limit of a job.
-    for text in [200, 300_000].map(|bytes| "x".repeat(bytes)) {
-        drop((queue.push(&text), typed.command(text.clone())));
-        assert!(queue.push(&text).wait().is_err() && typed.command(text).wait().is_err());
-    }
-    let error = remote.close(TIMEOUT).unwrap_err();
-    assert_eq!((error.failed, error.unknown), (4, 0), "{error}");
-}
-
-#[derive(Default, serde::Serialize, serde::Deserialize)]
-struct Text;
-
-impl Replicated for Text {
-    type Command = String;
-    type Reply = ();
-
-    fn apply(&mut self, _: String, _: &Entry) -> Result<(), Fatal> {
-        Ok(())
-    }
-}
-
-#[test]
 fn wait_ready_ends_when_the_cluster_answers() {
     let cluster = ClusterBuilder::voters(3).build();
     let remote = Remote::connect(&cluster.configs[0]).unwrap();
@@ -109,4 +82,38 @@ fn wait_ready_ends_when_the_cluster_answers() {
         (1..3).for_each(|node_index| cluster.node(node_index).start().unwrap());
     });
     remote.wait_ready(TIMEOUT).unwrap();
+}
+
+#[cfg(feature = "shared")]
+mod with_shared {
+    use kontiki::shared::SharedClient;
+    use kontiki::{Client, Entry, Fatal, Replicated};
+
+    use super::*;
+
+    #[test]
+    fn close_reports_dropped_writes_that_were_never_queued() {
+        let (_cluster, _proxy, remote) = connect();
+        let (queue, typed) =
+            (SharedClient::remote(&remote).queue("jobs"), Client::<Text>::remote(&remote));
+        // The first exceeds `max_value_bytes`, and the second the limit of a job.
+        for text in [200, 300_000].map(|bytes| "x".repeat(bytes)) {
+            drop((queue.push(&text), typed.command(text.clone())));
+            assert!(queue.push(&text).wait().is_err() && typed.command(text).wait().is_err());
+        }
+        let error = remote.close(TIMEOUT).unwrap_err();
+        assert_eq!((error.failed, error.unknown), (4, 0), "{error}");
+    }
+
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Text;
+
+    impl Replicated for Text {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, _: String, _: &Entry) -> Result<(), Fatal> {
+            Ok(())
+        }
+    }
 }

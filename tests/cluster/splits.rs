@@ -4,16 +4,14 @@
 
 use std::fs;
 
-use kontiki::shared::{Shared, SharedClient};
-use kontiki::{Config, Health, Remote, Request, Role, export};
+use kontiki::{Config, Health, Request, Role, export};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
 use crate::common::forge::SECRET;
 use crate::common::machine::Tally;
 use crate::common::{
-    Cluster, ClusterBuilder, TIMEOUT, ask, ms, rejection_reason, request_error, state, until,
-    until_some,
+    Cluster, ClusterBuilder, ask, ms, rejection_reason, request_error, state, until, until_some,
 };
 
 /// Starts to capture the log, and returns a builder for nodes whose names start with `prefix`.
@@ -104,28 +102,6 @@ fn a_backup_that_is_restored_on_all_nodes_makes_them_unready() {
     assert_eq!(ask(cluster.node(2), Request::query("before")).value, json!(1));
 }
 
-/// Returns three stopped nodes with the shared structures. Each one has restored a backup.
-fn restored_on_each_node(prefix: &str) -> Cluster {
-    let machine = |config: Config| config.state_machine(|_| Shared::default());
-    let mut cluster = voters(3, prefix).durable().configure(machine).start();
-    member(&cluster, 0).counter("before").add(1).wait().expect("a value");
-    let index = cluster.status_of(0).applied_index;
-    until("the entry", || (0..3).all(|it| cluster.status_of(it).applied_index >= index));
-    (0..3).for_each(|node_index| cluster.drop_node(node_index));
-    (0..3).for_each(|node_index| restore_own_export(&cluster, node_index));
-    cluster
-}
-
-fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
-    SharedClient::new(cluster.node(node_index)).within(TIMEOUT)
-}
-
-/// Returns a client that knows only this node.
-fn remote(cluster: &Cluster, node_index: usize) -> Remote {
-    let node = (&cluster.names[node_index], cluster.addresses[node_index]);
-    Remote::connect(Config::new([node]).expect("a valid node")).expect("a client")
-}
-
 #[track_caller]
 fn assert_names_remedy(error: impl ToString) {
     let text = error.to_string();
@@ -143,61 +119,6 @@ fn a_restored_half_of_the_file_does_not_become_real_by_a_new_voter() {
     cluster.add_voter(0);
     let error = cluster.node(0).client_request(json!(2)).expect("a request").wait();
     assert_names_remedy(error.expect_err("a refusal"));
-}
-
-/// Pitfall: second-cluster.
-#[test]
-fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {
-    let mut cluster = restored_on_each_node("together");
-    // Each node gets its request before the next one runs.
-    let claims = [0, 1, 2].map(|node_index| {
-        cluster.restart(node_index);
-        let lock = member(&cluster, node_index).lock("lock");
-        let claim = std::thread::spawn(move || lock.acquire().wait().err());
-        until("a leader", || cluster.status_of(node_index).role == Role::Leader);
-        claim
-    });
-    for (node_index, claim) in claims.into_iter().enumerate() {
-        assert_names_remedy(claim.join().expect("no panic").expect("no lock"));
-        assert_names_remedy(request_error(cluster.node(node_index), Request::query(&json!(1))));
-    }
-    let remote = remote(&cluster, 0);
-    let claim = SharedClient::remote(&remote).lock("lock").try_acquire().wait();
-    assert_names_remedy(claim.expect_err("no lock"));
-    remote.backup(cluster.folder(0).with_extension("backup"), |_, _| {}).expect("a backup");
-
-    // Two of three voters are enough, although the third one still runs.
-    restart_empty(&mut cluster, 1);
-    remote.client_request(cluster.add_request(1)).and_then(|it| it.wait()).expect("added");
-    wait_ready(&cluster, 0..2);
-    assert!(member(&cluster, 1).lock("lock").acquire().wait().is_ok());
-    assert_names_remedy(member(&cluster, 2).lock("lock").acquire().wait().expect_err("no lock"));
-}
-
-/// Pitfall: second-cluster.
-#[test]
-fn a_restored_node_serves_alone_and_loses_its_locks_when_a_second_one_starts() {
-    let mut cluster = restored_on_each_node("later");
-    cluster.restart(0);
-    // The config of the worker names only this node, so the worker sees no split.
-    let worker = cluster.new_member();
-    cluster.drop_node(worker);
-    let (name, address) = (cluster.names[worker].clone(), cluster.addresses[worker]);
-    let learner = json!({"ip": address.ip(), "port": address.port(), "role": "learner"});
-    let nodes = json!({"later0": cluster.addresses[0], &name: learner});
-    set_keys(&mut cluster, worker, json!({ "nodes": nodes }));
-    cluster.restart(worker);
-    ask(cluster.node(0), Request::add_learner(name, cluster.address_of(worker)));
-    let clients =
-        [member(&cluster, 0), member(&cluster, worker), SharedClient::remote(&remote(&cluster, 0))];
-    let names = ["member", "worker", "remote"];
-    let guards = [0, 1, 2].map(|it| clients[it].lock(names[it]).acquire().wait().expect("a lock"));
-
-    cluster.restart(1);
-    assert_names_remedy(member(&cluster, 1).lock("member").acquire().wait().expect_err("no lock"));
-    for (guard, name) in guards.iter().zip(names) {
-        until(&format!("the loss of the lock {name}"), || !guard.is_held());
-    }
 }
 
 /// Returns a cluster that has grown from one node, whose config still names only itself.
@@ -519,5 +440,99 @@ fn no_snapshot_is_sent_between_nodes_with_and_without_a_state_machine() {
         cluster.configs[1] = cluster.configs[0].clone();
         restart_empty(&mut cluster, 1);
         cluster.commit_everywhere(0, json!("after"));
+    }
+}
+
+#[cfg(feature = "shared")]
+mod with_shared {
+    use kontiki::Remote;
+    use kontiki::shared::{Shared, SharedClient};
+
+    use super::*;
+    use crate::common::TIMEOUT;
+
+    /// Returns three stopped nodes with the shared structures. Each one has restored a backup.
+    fn restored_on_each_node(prefix: &str) -> Cluster {
+        let machine = |config: Config| config.state_machine(|_| Shared::default());
+        let mut cluster = voters(3, prefix).durable().configure(machine).start();
+        member(&cluster, 0).counter("before").add(1).wait().expect("a value");
+        let index = cluster.status_of(0).applied_index;
+        until("the entry", || (0..3).all(|it| cluster.status_of(it).applied_index >= index));
+        (0..3).for_each(|node_index| cluster.drop_node(node_index));
+        (0..3).for_each(|node_index| restore_own_export(&cluster, node_index));
+        cluster
+    }
+
+    fn member(cluster: &Cluster, node_index: usize) -> SharedClient {
+        SharedClient::new(cluster.node(node_index)).within(TIMEOUT)
+    }
+
+    /// Returns a client that knows only this node.
+    fn remote(cluster: &Cluster, node_index: usize) -> Remote {
+        let node = (&cluster.names[node_index], cluster.addresses[node_index]);
+        Remote::connect(Config::new([node]).expect("a valid node")).expect("a client")
+    }
+
+    /// Pitfall: second-cluster.
+    #[test]
+    fn nodes_that_restore_a_backup_each_and_start_together_grant_no_lock() {
+        let mut cluster = restored_on_each_node("together");
+        // Each node gets its request before the next one runs.
+        let claims = [0, 1, 2].map(|node_index| {
+            cluster.restart(node_index);
+            let lock = member(&cluster, node_index).lock("lock");
+            let claim = std::thread::spawn(move || lock.acquire().wait().err());
+            until("a leader", || cluster.status_of(node_index).role == Role::Leader);
+            claim
+        });
+        for (node_index, claim) in claims.into_iter().enumerate() {
+            assert_names_remedy(claim.join().expect("no panic").expect("no lock"));
+            assert_names_remedy(request_error(cluster.node(node_index), Request::query(&json!(1))));
+        }
+        let remote = remote(&cluster, 0);
+        let claim = SharedClient::remote(&remote).lock("lock").try_acquire().wait();
+        assert_names_remedy(claim.expect_err("no lock"));
+        remote.backup(cluster.folder(0).with_extension("backup"), |_, _| {}).expect("a backup");
+
+        // Two of three voters are enough, although the third one still runs.
+        restart_empty(&mut cluster, 1);
+        remote.client_request(cluster.add_request(1)).and_then(|it| it.wait()).expect("added");
+        wait_ready(&cluster, 0..2);
+        assert!(member(&cluster, 1).lock("lock").acquire().wait().is_ok());
+        assert_names_remedy(
+            member(&cluster, 2).lock("lock").acquire().wait().expect_err("no lock"),
+        );
+    }
+
+    /// Pitfall: second-cluster.
+    #[test]
+    fn a_restored_node_serves_alone_and_loses_its_locks_when_a_second_one_starts() {
+        let mut cluster = restored_on_each_node("later");
+        cluster.restart(0);
+        // The config of the worker names only this node, so the worker sees no split.
+        let worker = cluster.new_member();
+        cluster.drop_node(worker);
+        let (name, address) = (cluster.names[worker].clone(), cluster.addresses[worker]);
+        let learner = json!({"ip": address.ip(), "port": address.port(), "role": "learner"});
+        let nodes = json!({"later0": cluster.addresses[0], &name: learner});
+        set_keys(&mut cluster, worker, json!({ "nodes": nodes }));
+        cluster.restart(worker);
+        ask(cluster.node(0), Request::add_learner(name, cluster.address_of(worker)));
+        let clients = [
+            member(&cluster, 0),
+            member(&cluster, worker),
+            SharedClient::remote(&remote(&cluster, 0)),
+        ];
+        let names = ["member", "worker", "remote"];
+        let guards =
+            [0, 1, 2].map(|it| clients[it].lock(names[it]).acquire().wait().expect("a lock"));
+
+        cluster.restart(1);
+        assert_names_remedy(
+            member(&cluster, 1).lock("member").acquire().wait().expect_err("no lock"),
+        );
+        for (guard, name) in guards.iter().zip(names) {
+            until(&format!("the loss of the lock {name}"), || !guard.is_held());
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Calls whose results the program does not wait for, at members and at remote clients.
 
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::thread;
+use std::time::Instant;
 
 use kontiki::shared::{Error, Shared, SharedClient};
 use kontiki::{Client, Config, Entry, Fatal, RaftNode, Remote, Replicated, Request, RequestError};
@@ -9,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
+use crate::common::single::{FnStateMachine, single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
 use crate::common::{ClusterBuilder, TIMEOUT, is_pending, ms, until, while_repeating};
 use crate::shared::{builder, member, remote};
@@ -191,7 +195,7 @@ fn stop_logs_the_writes_that_it_gives_up() {
 }
 
 #[test]
-fn stop_and_close_release_all_claims_after_their_guards_are_lost() {
+fn stop_and_close_end_all_guards_and_waits_and_release_jobs_and_keys() {
     let cluster = builder(3, json!({})).start();
     let (observer, connection) =
         (member(&cluster, 0), Remote::connect(&cluster.configs[0]).unwrap());
@@ -204,22 +208,21 @@ fn stop_and_close_release_all_claims_after_their_guards_are_lost() {
         (member(&cluster, 1).lease(10 * TIMEOUT), &|| cluster.node(1).stop()),
         (member(&cluster, 2), &|| cluster.node(2).stop()),
     ];
-    for (shared, end) in ends {
+    for (number, (shared, end)) in ends.into_iter().enumerate() {
         cluster.node(1).start().unwrap();
-        let guard = shared.lock("lock").acquire().wait().unwrap();
+        let guard = shared.lock(format!("lock{number}")).acquire().wait().unwrap();
+        drop(shared.lock("dropped").acquire().wait().unwrap());
         let key = shared.map("keys").hold("key", &1).wait().unwrap();
         let job = shared.queue::<u8>("jobs").take().wait().unwrap();
         thread::scope(|scope| {
             let waiter = scope.spawn(|| shared.lock("taken").acquire().wait());
-            let next =
-                scope.spawn(|| observer.lock("lock").acquire().wait().map(|_| guard.is_held()));
             let waiters =
                 || observer.list().wait().unwrap().iter().map(|it| it.waiter_count).sum::<usize>();
-            until("two waiters", || waiters() == 2);
+            until("a waiter", || waiters() == 1);
             end();
             assert!(!guard.is_held() && !key.is_held() && !job.is_held());
             assert_eq!(waiter.join().unwrap().unwrap_err(), Error::Request(RequestError::Stopped));
-            assert_eq!((next.join().unwrap(), waiters()), (Ok(false), 0));
+            assert_eq!((observer.lock("dropped").owner().wait(), waiters()), (Ok(None), 0));
         });
         assert_eq!(observer.map::<u8>("keys").len().wait(), Ok(0));
         assert_eq!(observer.queue::<u8>("jobs").waiting().wait(), Ok(1));
@@ -271,15 +274,81 @@ fn a_task_that_always_polls_late_receives_a_free_lock() {
 }
 
 #[test]
-fn a_second_close_does_not_release_a_lock_sooner() {
+fn a_close_releases_no_lock_or_shard_that_the_program_still_has() {
     let cluster = builder(1, json!({})).start();
     let connection = Remote::connect(&cluster.configs[0]).unwrap();
-    let guard = SharedClient::remote(&connection).lock("lock").acquire().wait().unwrap();
-    let started_at = std::time::Instant::now();
+    let shared = SharedClient::remote(&connection).lease(10 * TIMEOUT);
+    let (guard, shards) = (shared.lock("lock").acquire().wait().unwrap(), shared.shards("work", 2));
+    let shard = shards.acquire().wait().unwrap();
+    let is_taken = |name: &str| member(&cluster, 0).lock(name).owner().wait().unwrap().is_some();
+    let [own, unused] = [shard.number(), 1 - shard.number()].map(|it| format!("shards:work/{it}"));
+    until("the second shard", || is_taken(&unused));
     thread::scope(|scope| {
         scope.spawn(|| connection.close(TIMEOUT));
         scope.spawn(|| guard.lost().wait().map(|()| connection.close(TIMEOUT)));
-        let _next = member(&cluster, 0).lock("lock").acquire().wait().unwrap();
-        assert!(started_at.elapsed() >= ms(100));
     });
+    assert!(!guard.is_held() && shard.is_wanted_back());
+    assert_eq!(["lock", &own, &unused].map(is_taken), [true, true, false]);
+}
+
+#[test]
+fn the_lock_of_a_stopped_member_ends_with_its_lease_or_the_whole_delay() {
+    let cluster = builder(3, json!({})).start();
+    let node = cluster.node((cluster.wait_leader() + 1) % 3);
+    for (has_lease, restarts) in [(false, false), (false, true), (true, true)] {
+        node.start().unwrap();
+        let shared = SharedClient::new(node);
+        let shared = if has_lease { shared.lease(ms(3_000)) } else { shared };
+        let guard = shared.lock("lock").acquire().wait().unwrap();
+        let earliest = Instant::now() + if has_lease { guard.time_left() } else { ms(900) };
+        node.stop();
+        if restarts {
+            node.start().unwrap();
+        }
+        drop(remote(&cluster).lock("lock").acquire().wait().unwrap());
+        assert!(Instant::now() >= earliest && !guard.is_held(), "{has_lease}, {restarts}");
+    }
+}
+
+#[test]
+fn a_writer_that_drops_its_results_waits_for_room() {
+    const COMMANDS: u64 = 70_000;
+    for is_remote in [false, true] {
+        let (gate, keys) = (Arc::new(OnceLock::new()), json!({"request_timeout_ms": 600_000}));
+        let of_machine = Arc::clone(&gate);
+        let config = single_node_config().with(keys).unwrap().state_machine(move |_| {
+            let (gate, mut count) = (Arc::clone(&of_machine), 0);
+            FnStateMachine(move |_: &Entry| {
+                count += gate.wait();
+                json!(count)
+            })
+        });
+        let (node, remote) = (start_node(&config, "single"), Remote::connect(&config).unwrap());
+        let send = || if is_remote { remote.client_request(1) } else { node.client_request(1) };
+        let sent = AtomicU64::new(0);
+        thread::scope(|scope| {
+            scope.spawn(|| (0..COMMANDS).for_each(|_| drop((send(), sent.fetch_add(1, SeqCst)))));
+            until("a pause of the writer", || {
+                let before = sent.load(SeqCst);
+                thread::sleep(ms(100));
+                before > 0 && before == sent.load(SeqCst)
+            });
+            gate.set(1_u64).unwrap();
+        });
+        assert_eq!(send().unwrap().wait().unwrap().value, COMMANDS + 1);
+    }
+}
+
+#[test]
+fn a_writer_that_keeps_its_results_gets_busy_and_can_still_flush() {
+    let cluster = builder(2, json!({"request_timeout_ms": 600_000})).build();
+    cluster.node(0).start().unwrap();
+    let shared = SharedClient::new(cluster.node(0));
+    let mut results = Vec::from_iter((0..=65_536).map(|_| shared.counter("counter").add(1)));
+    assert!(matches!(
+        results.pop().unwrap().wait(),
+        Err(Error::Request(RequestError::Busy { .. }))
+    ));
+    let error = shared.within(ms(10)).flush().wait().unwrap_err().to_string();
+    assert!(error.contains("an earlier command is still pending"), "{error}");
 }

@@ -6,6 +6,7 @@
 #![allow(dead_code)]
 
 pub mod captured_log;
+pub mod child;
 pub mod forge;
 pub mod load;
 pub mod machine;

@@ -1,7 +1,7 @@
 //! Locates and builds the example programs, and runs single tests in separate processes.
 
 #[path = "cargo.rs"]
-mod cargo;
+pub mod cargo;
 
 use std::collections::BTreeMap;
 use std::env;
@@ -34,13 +34,14 @@ fn this_program() -> Command {
     command
 }
 
-/// Returns a command that runs one test of this program in a process of its own. `module` is the
-/// `module_path!()` of the test.
-pub fn single_test(module: &str, name: &str) -> Command {
-    let (_program, module) = module.split_once("::").expect("a test in a module");
-    let mut command = this_program();
-    command.args(["--exact", &format!("{module}::{name}"), "--nocapture"]);
-    command
+/// Returns whether `strace` can trace processes. Otherwise reports that the test is skipped.
+pub fn has_strace() -> bool {
+    let probe = Command::new("strace").args(["--output=/dev/null", "--", "true"]).output();
+    let works = probe.is_ok_and(|probe| probe.status.success());
+    if !works {
+        skipped("strace is not installed or cannot trace processes here");
+    }
+    works
 }
 
 /// Environment variable that is set in the process of a single test.

@@ -1,22 +1,21 @@
 //! `strace` makes the system calls of a node fail at many points of its life. The node may stop,
 //! but it must report the error, release its resources, and keep all acknowledged commands.
 
-use std::path::Path;
-use std::time::Duration;
-use std::{env, fs, io};
+use std::{fs, io};
 
-use kontiki::{BoxError, Config, RaftNode, Request, RequestError};
+use kontiki::Request;
 use serde_json::json;
 
+use self::node::config;
 use crate::common::ask;
-use crate::common::machine::Tally;
-use crate::common::program::single_test;
-use crate::common::single::{single_node_config, start_node};
+use crate::common::child::child_in;
+use crate::common::single::start_node;
 use crate::common::temp_dir::TempDir;
 use crate::system_calls::strace;
 
-/// Environment variable with the data folder of the traced node.
-const DATA_DIR: &str = "KONTIKI_FAILED_CALLS_DATA_DIR";
+#[path = "../children/failed_calls.rs"]
+#[allow(dead_code)] // only the child process runs the program
+mod node;
 
 /// The system calls, their error, and when they fail. `3+7` means the third call of each thread,
 /// and then every seventh one. The first calls can belong to the start of the process: for
@@ -44,37 +43,6 @@ const ENOMEM: i32 = 12;
 const EMFILE: i32 = 24;
 const EROFS: i32 = 30;
 
-fn config(data_dir: &Path) -> Config {
-    let keys = json!({"data_dir": data_dir, "snapshot_every": 5, "busy_poll_us": 0});
-    single_node_config().with(keys).expect("valid keys").state_machine(|_| Tally::default())
-}
-
-/// Not a test. If the environment variable is set, runs a node several times with the same address
-/// and directory. Prints the acknowledged values and the errors.
-#[test]
-fn a_node_with_failing_calls() {
-    let Ok(data_dir) = env::var(DATA_DIR) else { return };
-    let config = config(Path::new(&data_dir));
-    let run = |first_value: u64| -> Result<(), BoxError> {
-        let node = RaftNode::new(&config, "single")?;
-        node.start()?;
-        for value in first_value..first_value + 8 {
-            let reply = node.client_request(json!(value))?.wait_timeout(Duration::from_secs(60));
-            if let Err(RequestError::Unknown) = reply {
-                continue; // The next request returns the reason.
-            }
-            reply?.expect("the request ends");
-            println!("\nacknowledged {value}");
-        }
-        Ok(())
-    };
-    for first_value in [0, 100, 200] {
-        if let Err(error) = run(first_value) {
-            println!("\nerror: {error:#}");
-        }
-    }
-}
-
 #[test]
 fn node_reports_failed_calls_and_keeps_acknowledged_commands() {
     let (mut errors, mut acknowledged) = (0, 0);
@@ -84,8 +52,7 @@ fn node_reports_failed_calls_and_keeps_acknowledged_commands() {
         let folder = TempDir::new();
         let trace = folder.path().join("trace");
         strace.arg("--output").arg(&trace);
-        let test = single_test(module_path!(), "a_node_with_failing_calls");
-        strace.arg(test.get_program()).args(test.get_args()).env(DATA_DIR, folder.path());
+        child_in(&mut strace, "node_with_failing_calls").arg(folder.path());
         let output = strace.output().expect("strace is installed");
         let has_panicked = String::from_utf8_lossy(&output.stderr).contains("panicked");
         assert!(output.status.success() && !has_panicked, "{fault}: {output:?}");

@@ -4,17 +4,17 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
-use std::{env, fs, process};
+use std::{fs, process};
 
 use serde_json::{Value, json};
 
-use crate::common::program::single_test;
+use crate::common::child::child;
 use crate::common::temp_dir::TempDir;
 use crate::common::{address, skipped, until, until_some};
 
-/// Runs a node with a large state. The benchmark `large_state` uses it, too.
+/// The program of a node with a large state. The benchmark `large_state` uses it, too.
 #[path = "../../benches/large_state/node.rs"]
-#[allow(dead_code)] // the measurements are only for the benchmark
+#[allow(dead_code)] // only the child process runs the program
 mod node;
 
 const STATE_MB: u64 = if cfg!(debug_assertions) { 128 } else { 1_000 };
@@ -24,8 +24,6 @@ const RECEIVING_MB: u64 = 48;
 const LIMIT_MB: u64 = STATE_MB * 12 / 10 + RECEIVING_MB;
 const _: () = assert!(LIMIT_MB < 2 * STATE_MB, "a copy of the state must exceed the limit");
 const SNAPSHOT_EVERY: u64 = 40;
-/// Environment variable with the name of a node. If it is set, this process runs the node.
-const NODE: &str = "KONTIKI_LARGE_STATE_NODE";
 
 /// A cgroup with a memory limit. It is removed on drop.
 struct Cgroup(PathBuf);
@@ -61,13 +59,13 @@ struct NodeProcess {
 
 impl NodeProcess {
     fn start(dir: &Path, name: &str, cgroup: &Cgroup) -> NodeProcess {
-        let mut process = single_test(module_path!(), "a_node")
-            .env(NODE, name)
+        let mut process = child("node_with_large_state")
+            .args([&format!("{name}.json"), name])
             .current_dir(dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("this program runs again");
+            .expect("the program runs");
         fs::write(cgroup.0.join("cgroup.procs"), process.id().to_string())
             .expect("a writable file");
         let output = BufReader::new(process.stdout.take().expect("stdout is piped"));
@@ -76,18 +74,14 @@ impl NodeProcess {
         node
     }
 
-    /// Sends a command and returns the answer. The output also contains lines of the test harness.
+    /// Sends a command and returns the answer.
     fn ask(&mut self, command: &Value) -> Value {
         let input = self.process.stdin.as_mut().expect("stdin is piped");
         writeln!(input, "{command}").expect("the node runs");
-        loop {
-            let mut line = String::new();
-            let length = self.output.read_line(&mut line).expect("the output is text");
-            assert!(length > 0, "the node has ended: {:?}", self.process.wait());
-            if let Ok(answer) = serde_json::from_str(&line) {
-                return answer;
-            }
-        }
+        let mut line = String::new();
+        let length = self.output.read_line(&mut line).expect("the output is text");
+        assert!(length > 0, "the node has ended: {:?}", self.process.wait());
+        serde_json::from_str(&line).expect("JSON")
     }
 
     fn wait_for_state(&mut self) {
@@ -99,14 +93,6 @@ impl Drop for NodeProcess {
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let _ = self.process.wait();
-    }
-}
-
-/// Not a test. If the environment variable is set, runs a node.
-#[test]
-fn a_node() {
-    if let Ok(name) = env::var(NODE) {
-        node::run(Path::new(&format!("{name}.json")), &name, true).expect("the node runs");
     }
 }
 

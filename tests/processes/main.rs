@@ -16,11 +16,14 @@ mod many_clients;
 mod membership_processes;
 mod memory;
 mod multi_process;
+#[cfg(feature = "shared")]
 mod remote_scripts;
 mod rolling_upgrade;
+#[cfg(feature = "shared")]
 mod rolling_upgrade_clients;
 mod sigkill;
 mod slow_calls;
 mod small_loopback;
+mod syncs;
 mod system_calls;
 mod threads;

@@ -3,22 +3,22 @@
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use std::{env, fs, io, thread};
+use std::{fs, thread};
 
-use kontiki::{Client, Config, Remote};
+use kontiki::{Client, Remote};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use serde_json::json;
 
+use self::node::config;
+use crate::common::child::child;
 use crate::common::machine::Count;
 use crate::common::processes::Node;
-use crate::common::program::single_test;
 use crate::common::proxy::{Path, Proxy};
-use crate::common::single::start_node;
 use crate::common::skipped::skipped;
-use crate::common::{address, memory_config, ms, until};
+use crate::common::{address, ms, until};
 
-/// Environment variable with the address of the node. If it is set, this process runs the node.
-const NODE: &str = "KONTIKI_MANY_CLIENTS_NODE";
+#[path = "../children/many_clients.rs"]
+#[allow(dead_code)] // only the child process runs the program
+mod node;
 
 const MAX_CLIENTS: usize = 1_024;
 /// 256 MiB of messages in transit, 128 MiB of pending requests, 64 KiB for each client, and 64 MiB
@@ -26,21 +26,6 @@ const MAX_CLIENTS: usize = 1_024;
 const MAX_MEMORY_MIB: u64 = 256 + 128 + 64 + 64;
 
 type CountClient = Client<Count, Remote>;
-
-/// The long election timeout keeps the clients from reconnecting on a busy machine.
-fn config(node: SocketAddr) -> Config {
-    let keys = json!({"election_timeout_ms": [2_000, 3_000], "request_timeout_ms": 60_000});
-    memory_config([("node0", node)]).and_then(|config| config.with(keys)).unwrap()
-}
-
-/// Not a test. If the environment variable is set, runs the node until the end of the input.
-#[test]
-fn a_node() {
-    let Ok(node) = env::var(NODE) else { return };
-    let config = config(node.parse().unwrap()).state_machine(|_| Count::default());
-    let _node = start_node(&config, "node0");
-    io::stdin().lines().for_each(drop);
-}
 
 fn connect(node: SocketAddr) -> CountClient {
     Client::remote(&Remote::connect(config(node)).unwrap())
@@ -96,8 +81,7 @@ fn the_limits_hold_with_1024_clients_one_of_which_stops_reading() {
 
 fn check_limits(client_count: usize) {
     let at = address();
-    let node =
-        Node::spawn("node0", single_test(module_path!(), "a_node").env(NODE, at.to_string()));
+    let node = Node::spawn("node0", child("node_for_many_clients").arg(at.to_string()));
     let proxy = Proxy::new(&[at]);
     let deaf = connect(proxy.addresses[0]);
     assert_eq!(deaf.command(()).wait(), Ok(1));

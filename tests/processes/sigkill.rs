@@ -8,76 +8,25 @@
 //!             ──"?"───►                             ──► "all {"1":1,"2":1,..}"
 //! ```
 //!
-//! The nodes are processes of this test program. The test runs for 15 seconds, for 5 seconds in a
-//! debug build, or for `KILLS_SECONDS`. `KILLS_SEED` sets the seed of the random numbers.
+//! The test runs for 15 seconds, for 5 seconds in a debug build, or for `KILLS_SECONDS`.
+//! `KILLS_SEED` sets the seed of the random numbers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
-use std::{env, io, thread};
+use std::{env, thread};
 
-use kontiki::{Config, RaftNode, Request, RequestError};
 use serde_json::json;
 
-use crate::common::machine::Tally;
+use self::node::{OUTSTANDING, has_id};
+use crate::common::child::child;
 use crate::common::processes::{Cluster, NAMES, Node};
-use crate::common::program::single_test;
 use crate::common::rng::TestRng;
-use crate::common::single::start_node;
 use crate::common::temp_dir::disk_usage;
-use crate::common::{TIMEOUT, ms, until_some};
+use crate::common::{TIMEOUT, ms};
 
-/// Number of pending requests at each node.
-const OUTSTANDING: usize = 16;
-
-// ---------------------------------------------------------------- a node
-
-/// Environment variables that make this program run as a node.
-const FILE: &str = "KONTIKI_KILLS_FILE";
-const NAME: &str = "KONTIKI_KILLS_NAME";
-
-/// Returns whether the request with this number has a request id. Only requests with an id are
-/// repeated until they are acknowledged.
-fn has_id(number: u64) -> bool {
-    number.is_multiple_of(2)
-}
-
-/// Not a test. If the environment variables are set, this process runs as a node.
-#[test]
-fn a_node() {
-    let (Some(file), Ok(name)) = (env::var_os(FILE), env::var(NAME)) else { return };
-    env_logger::init();
-    let config = Config::load(&file).expect("valid config").state_machine(|_| Tally::default());
-    let node = start_node(&config, &name);
-    let (sender, lines) = crossbeam_channel::unbounded::<String>();
-    thread::scope(|scope| {
-        for _ in 0..OUTSTANDING {
-            scope.spawn(|| lines.iter().for_each(|line| serve(&node, &line)));
-        }
-        for line in io::stdin().lines().map_while(Result::ok) {
-            sender.send(line).expect("a running thread");
-        }
-        drop(sender);
-    });
-}
-
-fn serve(node: &RaftNode, line: &str) {
-    // One write per line, so that the lines of different threads are not mixed.
-    let Ok(number) = line.parse::<u64>() else {
-        let counts = || node.client_request(Request::query(&"all")).ok()?.wait().ok();
-        return println!("all {}", until_some("the state", counts).value);
-    };
-    let request = Request::from(json!(number));
-    let request = if has_id(number) { request.id(format!("id-{number}")) } else { request };
-    match node.client_request(request).and_then(|pending| pending.wait()) {
-        // A count above 1 means that the request was applied more than once.
-        Ok(reply) if reply.value == json!(1) => println!("ok {number}"),
-        Err(RequestError::Unknown) => println!("unknown {number}"),
-        Err(RequestError::Unavailable { .. } | RequestError::Refused { .. }) => {
-            println!("refused {number}");
-        }
-        other => println!("wrong {number}\nthe result was {other:?}"),
-    }
-}
+#[path = "../children/sigkill.rs"]
+#[allow(dead_code)] // only the child process runs the program
+mod node;
 
 // ---------------------------------------------------------------- the client
 
@@ -91,8 +40,8 @@ struct Process {
 
 impl Process {
     fn start(cluster: &Cluster, name: &'static str) -> Process {
-        let mut command = single_test(module_path!(), "a_node");
-        command.env(FILE, &cluster.file).env(NAME, name).env("RUST_LOG", "info");
+        let mut command = child("node_to_kill");
+        command.arg(&cluster.file).arg(name).env("RUST_LOG", "info");
         Process { node: Node::spawn(name, &mut command), open: BTreeSet::new(), processed: 0 }
     }
 
@@ -141,7 +90,7 @@ impl Requests {
         let lines = process.node.lines_since(process.processed);
         process.processed += lines.len();
         for line in lines {
-            // There are also log messages and lines of the test harness.
+            // There are also log messages.
             let Some((outcome, number)) = line.split_once(' ') else { continue };
             let Some(number) = number.parse().ok().filter(|n| process.open.remove(n)) else {
                 continue;

@@ -2,61 +2,25 @@
 //! injects these errors into a node in a separate process. A node also runs in Valgrind, which
 //! intercepts its system calls.
 
+use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fs};
 
-use crate::common::captured_log::captured_log;
+use crate::common::ask;
+use crate::common::child::child_in;
 use crate::common::forge::SECRET;
 use crate::common::processes::Cluster;
-use crate::common::program::{example, single_test};
+use crate::common::program::{example, has_strace};
 use crate::common::single::{single_node_config, start_node};
 use crate::common::skipped::skipped;
 use crate::common::temp_dir::TempDir;
-use crate::common::{ask, until};
-use kontiki::Event;
 use serde_json::{Value, json};
-
-/// Environment variable with the data folder of the traced node.
-const DATA_DIR: &str = "KONTIKI_SYSTEM_CALLS_DATA_DIR";
-
-/// Not a test. If the environment variable is set, runs a node that creates, renames and removes
-/// files, restarts it, and exports its data.
-#[test]
-fn a_traced_node() {
-    let Ok(data_dir) = env::var(DATA_DIR) else { return };
-    captured_log();
-    let keys = json!({ "data_dir": data_dir, "snapshot_every": 20 });
-    let config = single_node_config().with(keys).expect("valid keys");
-    for _ in 0..2 {
-        let events = config.events();
-        let node = start_node(&config, "single");
-        let mut snapshots = 0;
-        for number in 0..61 {
-            ask(&node, json!(number));
-        }
-        until("two snapshots", || {
-            let is_snapshot = |event: &Event| matches!(event, Event::Snapshot { .. });
-            snapshots += events.try_iter().filter(is_snapshot).count();
-            snapshots >= 2
-        });
-        node.stop();
-    }
-    let data_dir = Path::new(&data_dir);
-    kontiki::export(data_dir.join("single"), data_dir.join("copy")).expect("an export");
-    for (_, line) in captured_log() {
-        println!("{line}");
-    }
-}
 
 /// Returns a command that runs its arguments with this fault, or `None` without `strace`. The
 /// arguments may start with further options of `strace`.
 pub fn strace(fault: &str) -> Option<Command> {
-    let probe = Command::new("strace").args(["--output=/dev/null", "--", "true"]).output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
-        skipped("strace is not installed or cannot trace processes here");
+    if !has_strace() {
         return None;
     }
     let mut strace = Command::new("strace");
@@ -92,13 +56,11 @@ fn log_of_example_in(mut tool: Command, keys: Value) -> String {
     logged
 }
 
-/// Runs `a_traced_node` with this fault. Returns what it printed, or `None` without `strace`.
+/// Runs the child `node_with_files` with this fault. Returns what it printed, or `None` without `strace`.
 fn traced_node_with(fault: &str) -> Option<String> {
     let folder = TempDir::new();
-    let output = strace(fault)?
-        .arg(env::current_exe().expect("the path of this program"))
-        .args(["--exact", "system_calls::a_traced_node", "--nocapture"])
-        .env(DATA_DIR, folder.path().join("data"))
+    let output = child_in(&mut strace(fault)?, "node_with_files")
+        .arg(folder.path().join("data"))
         .output()
         .expect("strace is installed");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -130,13 +92,6 @@ fn node_reads_its_secret_despite_interruptions() {
     log_of_example_in(strace, json!({ "secret_file": file }));
 }
 
-/// Not a test. If the environment variable is set, prints the result of an export.
-#[test]
-fn a_traced_export() {
-    let Some(data_dir) = env::var_os(DATA_DIR).map(PathBuf::from) else { return };
-    println!("{:?}", kontiki::export(data_dir.join("single"), data_dir.join("copy")));
-}
-
 /// An export must not conclude from a failed `statx` that a path is free. It would then remove the
 /// files behind a symbolic link.
 #[test]
@@ -155,9 +110,8 @@ fn export_checks_its_destination_despite_errors() {
         fs::write(target.path().join("file"), "data").expect("a new file");
         symlink(target.path(), folder.path().join(link)).expect("a new link");
 
-        let test = single_test(module_path!(), "a_traced_export");
         strace.arg("--trace-path").arg(folder.path().join(link));
-        strace.arg(test.get_program()).args(test.get_args()).env(DATA_DIR, folder.path());
+        child_in(&mut strace, "export").arg(folder.path());
         let output = strace.output().expect("strace is installed");
         assert!(target.path().join("file").exists(), "{link}, {error}: the file was removed");
         let printed = String::from_utf8_lossy(&output.stdout);

@@ -1,14 +1,14 @@
 //! Commands that fail: with an error as their reply, or by stopping the nodes.
 
+use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::{env, fs};
 
 use kontiki::{Client, Config, Entry, Fatal, Health, RaftNode, Replicated, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::common::program::single_test;
+use crate::common::child::child;
 use crate::common::temp_dir::TempDir;
 use crate::common::{Cluster, ClusterBuilder, address, until, until_some};
 use crate::shared::Site;
@@ -62,23 +62,9 @@ impl Replicated for Sum {
     }
 }
 
-/// Environment variable with the filter of the logger, or with `none`.
-const LOGGER: &str = "KONTIKI_TEST_LOGGER";
-
-/// Not a test. If the environment variable is set, a node fails.
-#[test]
-fn a_node_that_fails() {
-    let Ok(filter) = env::var(LOGGER) else { return };
-    if filter != "none" {
-        env_logger::Builder::new().parse_filters(&filter).init();
-    }
-    let site = Site::with(json!({}), |config| config.state_machine(|_| Sum::default()));
-    Client::<Sum>::new(&site.node).command(14).wait().expect_err("a failure");
-}
-
 #[test]
 fn errors_go_to_standard_error_only_without_a_logger() {
-    let run = |it| finish(single_test(module_path!(), "a_node_that_fails").env(LOGGER, it), 0);
+    let run = |it| finish(child("node_that_fails").arg(it), 0);
     assert_contains(&run("none"), "kontiki: a: node failed: StateMachine::apply failed at entry");
     for (filter, lines) in [("none", 1), ("error", 1), ("kontiki=off", 0), ("other=info", 0)] {
         let output = run(filter);

@@ -3,37 +3,17 @@
 use std::collections::BTreeMap;
 
 use kontiki::sim::SimRng;
-use serde::{Deserialize, Serialize};
 
-use crate::checker::{Answer, COUNTERS, Call, KEYS, Operation, Step, is_linearizable};
+use crate::checker::{Call, is_linearizable};
+use crate::operations::{Answer, COUNTERS, KEYS, Object, Operation, Outcome, Step};
 
 /// The clients move to a new object when the current one has this many calls, or this many calls
 /// without an answer. Both limit the time of the check.
 const CALLS_PER_OBJECT: usize = 20;
 const OPEN_CALLS_PER_OBJECT: usize = 5;
 
-/// The number of a group of keys and counters.
-pub type Object = usize;
-
-/// The keys of an object are in two maps.
-pub fn map_and_key(object: Object, key: usize) -> (String, String) {
-    (format!("m{}", key % 2), format!("{object}/{key}"))
-}
-
-pub fn counter_name(object: Object, counter: usize) -> String {
-    format!("{object}/{counter}")
-}
-
 /// Identifies a call: its object, and the time of the call.
 pub type CallId = (Object, u64);
-
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Outcome<T = Answer> {
-    Answered(T),
-    Unknown,
-    /// The call will never take effect.
-    Refused,
-}
 
 fn below(limit: usize, rng: &mut SimRng) -> usize {
     rng.between(0, limit as u64 - 1) as usize

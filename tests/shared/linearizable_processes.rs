@@ -1,80 +1,19 @@
 //! Maps, counters and transactions are linearizable for members and remote clients that are killed
 //! and suspended. The test passes each operation to a process, and so observes all events in one order.
 
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
-use kontiki::RequestError;
-use kontiki::shared::{Error, SharedClient};
 use kontiki::sim::SimRng;
 use serde_json::json;
 
-use crate::checker::{Answer, KEYS, Operation, Step};
 use crate::common::processes::{Node, TIMEOUT};
-use crate::history::{CallId, History, Object, Outcome, counter_name, map_and_key};
-use crate::participants::{self, Fault, Participants};
+use crate::history::{CallId, History};
+use crate::operations::Outcome;
+use crate::participants::{Fault, Participants};
 
 /// Number of answers that each running process must receive before and during each fault.
 const ANSWERS_PER_PHASE: usize = 12;
-
-fn perform(shared: &SharedClient, object: Object, operation: &Operation) -> Result<Answer, Error> {
-    let map = |key| shared.map::<u64>(map_and_key(object, key).0);
-    let name = |key| map_and_key(object, key).1;
-    let sum = |counter| shared.counter(counter_name(object, counter));
-    Ok(match *operation {
-        Operation::Get { key } => {
-            Answer::Item(map(key).get(&name(key)).wait()?.map(|it| (it.version, it.value)))
-        }
-        Operation::Put { key, value } => {
-            Answer::Written(Some(map(key).put(&name(key), &value).wait()?))
-        }
-        Operation::CompareAndSet { key, expected, value } => {
-            Answer::Written(map(key).compare_and_set(&name(key), expected, &value).wait()?)
-        }
-        Operation::Remove { key } => Answer::Removed(map(key).remove(&name(key)).wait()?),
-        Operation::Add { counter, amount } => Answer::Sum(sum(counter).add(amount).wait()?),
-        Operation::GetSum { counter } => Answer::Sum(sum(counter).get().wait()?),
-        Operation::Transaction { ref conditions, ref steps } => {
-            let mut transaction = shared.transaction();
-            for &(key, version) in conditions {
-                transaction = transaction.if_version(&map(key), &name(key), version);
-            }
-            for &step in steps {
-                transaction = match step {
-                    Step::Put { key, value } => transaction.put(&map(key), &name(key), &value),
-                    Step::Remove { key } => transaction.remove(&map(key), &name(key)),
-                    Step::Add { counter, amount } => transaction.add(&sum(counter), amount),
-                };
-            }
-            match transaction.commit().wait() {
-                Ok(it) => Answer::Committed { versions: it.versions, sums: it.sums },
-                Err(Error::Conflict { key, .. }) => {
-                    Answer::Conflict { key: (0..KEYS).find(|it| name(*it) == key).unwrap() }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    })
-}
-
-#[test]
-#[ignore = "a process of another test"]
-fn client() {
-    let Some(shared) = participants::join() else { return };
-    let shared = shared.within(Duration::from_secs(1));
-    for line in io::stdin().lines() {
-        let (object, operation): (Object, _) = serde_json::from_str(&line.unwrap()).unwrap();
-        let outcome = match perform(&shared, object, &operation) {
-            Ok(answer) => Outcome::Answered(answer),
-            Err(Error::Request(RequestError::Unknown | RequestError::NoReply { .. })) => {
-                Outcome::Unknown
-            }
-            Err(Error::Request(_)) => Outcome::Refused,
-            Err(error) => panic!("{operation:?} has failed: {error}"),
-        };
-        println!("outcome {}", json!(outcome));
-    }
-}
 
 struct Load {
     history: History,
@@ -130,7 +69,7 @@ impl Load {
 
 #[test]
 fn maps_counters_and_transactions_are_linearizable_while_processes_fail() {
-    let mut participants = Participants::start("linearizable_processes::client");
+    let mut participants = Participants::start("client");
     let pending = vec![None; participants.processes.len()];
     let mut load = Load { history: History::default(), rng: SimRng::new(1), pending };
     for (fault, victim) in Participants::faults() {

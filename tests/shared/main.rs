@@ -8,6 +8,7 @@ mod checker;
 mod history;
 #[cfg(target_os = "linux")]
 mod linearizable_processes;
+mod operations;
 #[cfg(target_os = "linux")]
 mod owners;
 #[cfg(target_os = "linux")]

@@ -5,101 +5,16 @@
 //! confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::mpsc::{self, Receiver};
-use std::{io, process, thread};
 
-use kontiki::shared::{Error, Job, Queue, SharedClient};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use kontiki::shared::Queue;
 
+use self::worker::{End, Turn, is_counted};
 use crate::common::processes::{Node, wait_until};
-use crate::participants::{self, Fault, Participants};
+use crate::participants::{Fault, Participants};
 
-/// The result of `release` or `done`.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-enum End {
-    Confirmed,
-    Lost,
-    Unknown,
-}
-
-impl From<Result<(), Error>> for End {
-    fn from(result: Result<(), Error>) -> End {
-        match result {
-            Ok(()) => End::Confirmed,
-            Err(Error::Lost(_)) => End::Lost,
-            Err(Error::Request(_)) => End::Unknown,
-            Err(error) => panic!("{error}"),
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Turn {
-    job: u64,
-    job_token: u64,
-    lock_token: u64,
-    /// Two sums of a counter that the worker has increased after it acquired the lock.
-    steps: [i64; 2],
-    /// The ends of the lock and of the job. `None` while the worker holds both.
-    ends: Option<(End, End)>,
-}
-
-/// Returns whether the job is finished by a transaction, which adds 1 to a counter of its name.
-fn is_counted(job: u64) -> bool {
-    !job.is_multiple_of(3)
-}
-
-fn finish(shared: &SharedClient, job: Job<u64>) -> End {
-    if !is_counted(*job) {
-        return job.done().wait().into();
-    }
-    let counter = shared.counter(job.to_string());
-    let commit =
-        || End::from(shared.transaction().done(&job).add(&counter, 1).commit().wait().map(drop));
-    // The repetition must have no effect if the first transaction had one.
-    match (commit(), commit()) {
-        (End::Unknown, End::Confirmed) => End::Confirmed,
-        (first, _) => first,
-    }
-}
-
-/// After an order, the worker holds the lock and the job until both are lost and a second order
-/// has arrived.
-fn take_turn(shared: &SharedClient, orders: &Receiver<()>) -> Result<(), Error> {
-    let job = shared.queue::<u64>("jobs").take().wait()?;
-    let guard = shared.lock("lock").acquire().wait()?;
-    let step = || shared.counter("steps").add(1).wait();
-    let (job_token, lock_token) = (job.token(), guard.token());
-    let mut turn = Turn { job: *job, job_token, lock_token, steps: [step()?, step()?], ends: None };
-    if orders.try_recv().is_ok() {
-        let losses = [guard.lost(), job.lost()];
-        println!("turn {}", json!(turn));
-        losses.into_iter().for_each(|lost| lost.wait().unwrap());
-        orders.recv().unwrap();
-    }
-    turn.ends = Some((guard.release().wait().into(), finish(shared, job)));
-    println!("turn {}", json!(turn));
-    Ok(())
-}
-
-#[test]
-#[ignore = "a process of another test"]
-fn worker() {
-    let Some(shared) = participants::join() else { return };
-    let (sender, orders) = mpsc::channel();
-    thread::spawn(move || {
-        io::stdin().lines().map_while(Result::ok).for_each(|_| sender.send(()).unwrap());
-        process::exit(0);
-    });
-    loop {
-        match take_turn(&shared, &orders) {
-            Ok(()) => {}
-            Err(Error::Request(error)) => println!("the turn has failed: {error}"),
-            Err(error) => panic!("{error}"),
-        }
-    }
-}
+#[path = "../children/worker.rs"]
+#[allow(dead_code)] // only the child process runs the program
+mod worker;
 
 /// Returns the turns that a worker has printed, without its first `from` lines.
 fn turns_of(worker: &Node, from: usize) -> Vec<Turn> {
@@ -144,7 +59,7 @@ impl Producer {
 
 #[test]
 fn tokens_increase_and_each_job_is_done_once_while_owners_fail() {
-    let mut participants = Participants::start("owners::worker");
+    let mut participants = Participants::start("worker");
     let shared = participants.client();
     let queue = shared.queue("jobs");
     let mut producer = Producer { queue, last_job: 0, pushed: BTreeSet::new() };

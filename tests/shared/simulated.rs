@@ -3,8 +3,8 @@
 use kontiki::sim::SimRng;
 use serde_json::{Value, from_value, json};
 
-use crate::checker::{Answer, Operation, Step};
-use crate::history::{CallId, History, Object, Outcome, counter_name, map_and_key};
+use crate::history::{CallId, History};
+use crate::operations::{Answer, Object, Operation, Outcome, Step, counter_name, map_and_key};
 use crate::simulator::{Load, SEEDS, request, simulate};
 
 #[derive(Default)]

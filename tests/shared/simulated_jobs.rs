@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kontiki::sim::SimRng;
 use serde_json::{Value, json};
 
-use crate::history::Outcome;
+use crate::operations::Outcome;
 use crate::simulator::{Load, SEEDS, request, simulate};
 
 #[derive(Clone, Copy)]

@@ -11,7 +11,7 @@ use kontiki::shared::Shared;
 use kontiki::sim::{Report, SimRng, Simulation};
 use serde_json::{Value, json};
 
-use crate::history::Outcome;
+use crate::operations::Outcome;
 
 /// The clients of seeds 0 and 1 hardly pause, which takes long in a debug build.
 pub const SEEDS: Range<u64> = if cfg!(debug_assertions) { 2..6 } else { 0..300 };

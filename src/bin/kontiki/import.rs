@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use crate::exports::{self, Content, Item};
 use crate::input::{decoded, text_value, value_of};
 use crate::output::{Failure, Outcome, print, warn};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::structures::open;
 
 pub const HELP: &str = "\
@@ -52,7 +52,7 @@ struct Import {
     reported_at: Instant,
 }
 
-pub fn run(session: &Session, options: &Options) -> Outcome {
+pub fn run(session: &CliClient, options: &Options) -> Outcome {
     let path = options.file.display();
     let input: Box<dyn Read> = match options.file.as_os_str() == "-" {
         true => Box::new(io::stdin()),

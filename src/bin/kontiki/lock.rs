@@ -16,7 +16,7 @@ use crate::output::{self, Failure, Outcome};
 use crate::process::{
     self, Background, Caller, FAILED, Job, LOST, OVERDUE, POLL_INTERVAL, TIMED_OUT, pause,
 };
-use crate::requests::{SHORT_REQUEST_TIME, Session};
+use crate::requests::{CliClient, SHORT_REQUEST_TIME};
 use crate::structures::check_state_machine;
 use crate::target::Target;
 
@@ -127,7 +127,7 @@ enum End {
 pub fn run(target: &Target, options: &Options, timeout: Option<Duration>) -> Outcome {
     // Only the holder reads the config, because it can come from a pipe.
     process::run_in_holder(&options.command, |caller| {
-        let session = Session::open(target, None).map_err(|it| it.or_code(FAILED))?;
+        let session = CliClient::open(target, None).map_err(|it| it.or_code(FAILED))?;
         let shared = SharedClient::remote(&session.remote);
         let shared = options.lease.map_or(shared.clone(), |lease| shared.lease(lease));
         let shared = if options.no_delay { shared.without_lock_delay() } else { shared };
@@ -136,7 +136,7 @@ pub fn run(target: &Target, options: &Options, timeout: Option<Duration>) -> Out
 }
 
 fn hold(
-    session: &Session,
+    session: &CliClient,
     shared: &SharedClient,
     options: &Options,
     timeout: Option<Duration>,
@@ -207,7 +207,7 @@ fn poll<F: Future + Unpin>(operation: &mut F) -> Poll<F::Output> {
 
 /// Drops a guard or a wait, and ends the client. It waits for the release for at most `limit`, so that
 /// the next owner need not wait for the end of the lease.
-fn abandon<T>(session: &Session, claim: T, limit: Duration) {
+fn abandon<T>(session: &CliClient, claim: T, limit: Duration) {
     drop(claim);
     if SharedClient::remote(&session.remote).within(limit).flush().wait().is_err() {
         output::warn(UNCONFIRMED_RELEASE);
@@ -217,7 +217,7 @@ fn abandon<T>(session: &Session, claim: T, limit: Duration) {
 
 /// Waits for the lock. From then on, signals no longer end this process.
 fn acquire(
-    session: &Session,
+    session: &CliClient,
     shared: &SharedClient,
     Options { name, gives_up, at_least, .. }: &Options,
     timeout: Option<Duration>,

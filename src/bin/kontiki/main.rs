@@ -30,7 +30,7 @@ use kontiki::{Config, Request};
 
 use crate::input::parse_seconds;
 use crate::output::{Format, Outcome, print};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::status::Condition;
 
 const EXIT_CODES: &str = "\
@@ -292,7 +292,7 @@ fn main() -> ExitCode {
 
 fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -> Outcome {
     let file = || flags.file(matches);
-    let session = || Session::open(&flags.target(matches)?, timeout);
+    let session = || CliClient::open(&flags.target(matches)?, timeout);
     match command {
         Command::Init { nodes, data_dir } => setup::init(&file()?, &nodes, &data_dir),
         Command::Serve(options) => serve::run(&file()?, &options),

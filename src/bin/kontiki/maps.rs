@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::input::confirm;
 use crate::json_text::{compact, one_line};
 use crate::output::{self, Failure, Outcome, print};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::structures::{check_state_machine, open};
 
 /// Pause of `watch` after a request has failed.
@@ -73,7 +73,7 @@ fn missing(key: &str) -> Failure {
     Failure::ProblemFound(format!("the key {key:?} does not exist"))
 }
 
-pub fn get(session: &Session, keys: &Keys, is_raw: bool) -> Outcome {
+pub fn get(session: &CliClient, keys: &Keys, is_raw: bool) -> Outcome {
     let shared = open(session)?;
     let map = shared.map::<Box<RawValue>>(&keys.map);
     let has_times = !is_raw;
@@ -99,13 +99,13 @@ pub fn get(session: &Session, keys: &Keys, is_raw: bool) -> Outcome {
     }
 }
 
-pub fn renew(session: &Session, map: &str, key: &str, ttl: Duration) -> Outcome {
+pub fn renew(session: &CliClient, map: &str, key: &str, ttl: Duration) -> Outcome {
     let exists = open(session)?.map::<()>(map).renew(key, ttl).wait()?;
     if exists { Ok(()) } else { Err(missing(key)) }
 }
 
 pub fn put(
-    session: &Session,
+    session: &CliClient,
     map: &str,
     key: &str,
     value: Box<RawValue>,
@@ -124,7 +124,7 @@ pub fn put(
     }
 }
 
-pub fn delete(session: &Session, options: &Delete) -> Outcome {
+pub fn delete(session: &CliClient, options: &Delete) -> Outcome {
     let Delete { map: name, key, prefix, if_version, yes } = options;
     // A variable that is not set gives an empty prefix.
     if prefix.as_deref() == Some("") && !yes {
@@ -146,7 +146,7 @@ fn other_version(key: &str, version: u64) -> Failure {
 }
 
 /// Prints changes until standard output is closed. It continues after an outage.
-pub fn watch(session: &Session, keys: &Keys, mut version: u64, marks_ends: bool) -> Outcome {
+pub fn watch(session: &CliClient, keys: &Keys, mut version: u64, marks_ends: bool) -> Outcome {
     let shared = SharedClient::remote(&session.remote);
     check_state_machine(&shared)?;
     #[cfg(unix)]

@@ -6,14 +6,14 @@ use kontiki::{MemberStatus, NodeAddress, Request, RequestError};
 
 use crate::input::confirm;
 use crate::output::{Failure, Outcome, print};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::status::newest;
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of each request. A longer one would still create a cluster after Ctrl-C.
 const BOOTSTRAP_ATTEMPT: Duration = Duration::from_secs(2);
 
-pub fn bootstrap(session: &Session) -> Outcome {
+pub fn bootstrap(session: &CliClient) -> Outcome {
     let statuses = session.remote.statuses();
     if let Some(member) = statuses.values().flatten().find(|status| !status.members.is_empty()) {
         return print(format!("{} already has a cluster, so nothing has changed", member.node));
@@ -35,7 +35,7 @@ pub fn bootstrap(session: &Session) -> Outcome {
     print("created the cluster")
 }
 
-pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: bool) -> Outcome {
+pub fn add(session: &CliClient, name: &str, address: Option<String>, is_learner: bool) -> Outcome {
     let address = address.map(NodeAddress::from).or_else(|| session.address(name));
     let address = address
         .ok_or_else(|| format!("{name} is not in a config file; also pass its HOST:PORT"))?;
@@ -49,7 +49,7 @@ pub fn add(session: &Session, name: &str, address: Option<String>, is_learner: b
     print(format!("{name} is a {role}{advice}"))
 }
 
-pub fn remove(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
+pub fn remove(session: &CliClient, name: &str, is_confirmed: bool) -> Outcome {
     if !is_confirmed {
         let statuses = session.remote.statuses();
         let members = &newest(&statuses)?.members;
@@ -67,12 +67,12 @@ pub fn remove(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
     ))
 }
 
-pub fn transfer(session: &Session, name: &str) -> Outcome {
+pub fn transfer(session: &CliClient, name: &str) -> Outcome {
     change(session, Request::transfer_leadership(name))?;
     print(format!("{name} is the leader"))
 }
 
-fn change(session: &Session, request: Request) -> Outcome {
+fn change(session: &CliClient, request: Request) -> Outcome {
     match session.send(request) {
         Err(RequestError::Unknown) => Err(Failure::Unknown(
             "the change is not complete yet, and may still happen; `kontiki status` shows it"

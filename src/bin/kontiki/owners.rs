@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::input::confirm;
 use crate::json_text::stored_as_line;
 use crate::output::{self, Failure, Format, Outcome, print, table};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::structures::{UNKNOWN_CLIENT, open};
 
 #[derive(Args)]
@@ -101,7 +101,7 @@ fn no_owner(name: &str) -> Failure {
     Failure::ProblemFound(format!("the lock {name:?} has no owner"))
 }
 
-pub fn show(session: &Session, name: &str, format: Format) -> Outcome {
+pub fn show(session: &CliClient, name: &str, format: Format) -> Outcome {
     let state = LockState::read(&open(session)?, name)?;
     match format.is_json {
         true => print(state.to_json(name))?,
@@ -111,7 +111,7 @@ pub fn show(session: &Session, name: &str, format: Format) -> Outcome {
 }
 
 /// The request names a token, so that it cannot hit an owner that has started during the question.
-pub fn break_lock(session: &Session, options: &Break) -> Outcome {
+pub fn break_lock(session: &CliClient, options: &Break) -> Outcome {
     let Break { lock: name, no_delay, .. } = options;
     let shared = open(session)?;
     let LockState { owner, delay, .. } = LockState::read(&shared, name)?;

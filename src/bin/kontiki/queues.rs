@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use crate::input::confirm;
 use crate::json_text::stored_as_line;
 use crate::output::{self, Failure, Format, Outcome, print, warn};
-use crate::requests::Session;
+use crate::requests::CliClient;
 use crate::structures::open;
 
 /// A table shows at most this many characters of a job, so that its lines fit into 80 columns.
@@ -55,7 +55,7 @@ pub struct Listing {
 }
 
 pub fn push(
-    session: &Session,
+    session: &CliClient,
     name: &str,
     job: Box<RawValue>,
     delay: Option<Duration>,
@@ -95,7 +95,7 @@ fn job_line(fields: serde_json::Value, json: &str) -> String {
     output::clean(format!(r#"{},"value":{value}}}"#, &fields[..fields.len() - 1])) + "\n"
 }
 
-pub fn list(session: &Session, options: &Listing) -> Outcome {
+pub fn list(session: &CliClient, options: &Listing) -> Outcome {
     let (queue, mut all) = (open(session)?.queue::<()>(&options.queue), Vec::new());
     for state in options.state.as_ref().map_or(State::value_variants(), std::slice::from_ref) {
         let (state, name) = match state {
@@ -144,7 +144,7 @@ pub fn list(session: &Session, options: &Listing) -> Outcome {
     print_jobs(&["ID", "STATE", "ATTEMPTS", "JOB"], all.iter().map(row))
 }
 
-pub fn list_set_aside(session: &Session, name: &str, format: Format) -> Outcome {
+pub fn list_set_aside(session: &CliClient, name: &str, format: Format) -> Outcome {
     let jobs = open(session)?.queue::<Box<RawValue>>(name).set_aside().wait()?;
     if format.is_json {
         let lines = jobs.iter().map(|SetAsideJob { id, attempts, json, error, .. }| {
@@ -161,26 +161,26 @@ pub fn list_set_aside(session: &Session, name: &str, format: Format) -> Outcome 
     print_jobs(&["ID", "ATTEMPTS", "JOB"], jobs.iter().map(row))
 }
 
-pub fn cancel(session: &Session, name: &str, id: u64) -> Outcome {
+pub fn cancel(session: &CliClient, name: &str, id: u64) -> Outcome {
     match open(session)?.queue::<()>(name).cancel(id).wait()? {
         true => Ok(()),
         false => Err(Failure::ProblemFound(format!("the queue {name:?} has no job {id}"))),
     }
 }
 
-pub fn clear(session: &Session, name: &str, is_confirmed: bool) -> Outcome {
+pub fn clear(session: &CliClient, name: &str, is_confirmed: bool) -> Outcome {
     if !is_confirmed {
         confirm(&format!("this removes all jobs from the queue {name:?} for good"))?;
     }
     print(open(session)?.queue::<()>(name).clear().wait()?)
 }
 
-pub fn retry(session: &Session, jobs: &Jobs) -> Outcome {
+pub fn retry(session: &CliClient, jobs: &Jobs) -> Outcome {
     let (queue, ids) = jobs.find(session)?;
     jobs.change_each(ids, "retried", |id| queue.retry(id))
 }
 
-pub fn discard(session: &Session, jobs: &Jobs, is_confirmed: bool) -> Outcome {
+pub fn discard(session: &CliClient, jobs: &Jobs, is_confirmed: bool) -> Outcome {
     let (queue, ids) = jobs.find(session)?;
     if !is_confirmed && let Some(first) = ids.first() {
         let what =
@@ -191,7 +191,7 @@ pub fn discard(session: &Session, jobs: &Jobs, is_confirmed: bool) -> Outcome {
 }
 
 impl Jobs {
-    fn find(&self, session: &Session) -> Result<(Queue<Box<RawValue>>, BTreeSet<u64>), Failure> {
+    fn find(&self, session: &CliClient) -> Result<(Queue<Box<RawValue>>, BTreeSet<u64>), Failure> {
         let queue = open(session)?.queue(&self.queue);
         let ids = match self.all {
             true => queue.set_aside().wait()?.iter().map(|job| job.id).collect(),

@@ -14,21 +14,21 @@ use crate::target::Target;
 pub const SHORT_REQUEST_TIME: Duration = Duration::from_secs(1);
 
 /// A client with the options of this run.
-pub struct Session {
+pub struct CliClient {
     pub remote: Remote,
     has_file: bool,
     timeout: Option<Duration>,
     opened_at: Instant,
 }
 
-impl Session {
-    pub fn open(target: &Target, timeout: Option<Duration>) -> Result<Session, Failure> {
+impl CliClient {
+    pub fn open(target: &Target, timeout: Option<Duration>) -> Result<CliClient, Failure> {
         // These are the limits of `request_timeout_ms`.
         let millis = timeout.map(|timeout| timeout.as_millis().clamp(1, 3_600_000) as u64);
         let timeout = millis.map(Duration::from_millis);
         let config = timeout.into_iter().try_fold(target.load()?, Config::request_timeout)?;
         let has_file = matches!(target, Target::File(_));
-        Ok(Session {
+        Ok(CliClient {
             remote: Remote::connect(config)?,
             has_file,
             timeout,
@@ -129,7 +129,7 @@ fn is_error(reply: &Value) -> bool {
 
 /// Each command of the program waits for its requests, and reports their failure. Otherwise the client
 /// would wait for them again, and log a second warning.
-impl Drop for Session {
+impl Drop for CliClient {
     fn drop(&mut self) {
         let _ = self.remote.close(Duration::ZERO);
     }

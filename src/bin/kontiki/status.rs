@@ -11,7 +11,7 @@ use kontiki::{MemberStatus, Remote, RequestError, Role, Status};
 use serde_json::{Value, json};
 
 use crate::output::{self, Failure, Outcome, clean, print, table, warn, wrap};
-use crate::requests::Session;
+use crate::requests::CliClient;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
@@ -73,7 +73,7 @@ fn expected_names(statuses: &Statuses) -> Vec<&str> {
     }
 }
 
-pub fn show(session: &Session, is_watching: bool, is_json: bool) -> Outcome {
+pub fn show(session: &CliClient, is_watching: bool, is_json: bool) -> Outcome {
     loop {
         let statuses = session.remote.statuses();
         let text = match is_json {
@@ -105,7 +105,7 @@ fn to_json(statuses: &Statuses) -> Value {
 }
 
 /// Returns a table of the nodes, their problems and tags, and a summary.
-fn to_text(session: &Session, statuses: &Statuses, width: usize) -> String {
+fn to_text(session: &CliClient, statuses: &Statuses, width: usize) -> String {
     let newest = newest(statuses).ok();
     let members = newest.map_or(&[][..], |status| &status.members);
     let (mut rows, mut notes) = (vec![Vec::from(COLUMNS.map(String::from))], Vec::new());

@@ -5,7 +5,7 @@ use kontiki::shared::{Error, SharedClient, Structure, StructureKind};
 use serde_json::json;
 
 use crate::output::{Failure, Format, Outcome, print, print_table};
-use crate::requests::Session;
+use crate::requests::CliClient;
 
 /// Stands for the label of an owner that an older release has stored.
 pub const UNKNOWN_CLIENT: &str = "a client without a label";
@@ -28,13 +28,13 @@ pub fn check_state_machine(shared: &SharedClient) -> Outcome {
 }
 
 /// Returns a client whose requests get the time that the check has left.
-pub fn open(session: &Session) -> Result<SharedClient, Failure> {
+pub fn open(session: &CliClient) -> Result<SharedClient, Failure> {
     let shared = SharedClient::remote(&session.remote).for_json_text();
     check_state_machine(&shared)?;
     Ok(session.time_left().map_or(shared.clone(), |time| shared.within(time)))
 }
 
-pub fn list(session: &Session, format: Format) -> Outcome {
+pub fn list(session: &CliClient, format: Format) -> Outcome {
     let structures = open(session)?.list().wait()?;
     if format.is_json {
         return structures.iter().try_for_each(|structure| print(json!(structure)));

@@ -35,7 +35,7 @@ pub struct Peer {
     /// The verified instance.
     pub verified: Option<NodeInstance>,
     pub location: Location,
-    pub listing: Listing,
+    pub listing: MemberListing,
     pub profile: Profile,
     pub contact: Contact,
     pub challenges: Challenges,
@@ -60,7 +60,7 @@ pub struct Location {
 
 /// The place of a peer in the membership, and in the requests to change it.
 #[derive(Clone, Debug, Default)]
-pub struct Listing {
+pub struct MemberListing {
     /// Its node id in the membership.
     pub(super) member_id: Option<NodeId>,
     /// Whether it is or will become a voter, according to the latest known membership. Before the
@@ -161,7 +161,7 @@ impl Peer {
             address: node.address.socket_addr(),
             verified: None,
             location: Location::default(),
-            listing: Listing { becomes_voter: node.voter, ..Listing::default() },
+            listing: MemberListing { becomes_voter: node.voter, ..MemberListing::default() },
             profile: Profile { priority: DEFAULT_PRIORITY, ..Profile::default() },
             contact: Contact::default(),
             challenges: Challenges { due_at: now, ..Challenges::default() },

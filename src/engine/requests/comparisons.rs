@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::api::client::{RawReply, RequestResult};
+use crate::api::reply::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
 

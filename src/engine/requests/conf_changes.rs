@@ -11,8 +11,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::api::client::{RawReply, RequestResult};
 use crate::api::error::RequestError;
+use crate::api::reply::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::members::permits::MAX_CHANGES_PER_NODE;
 use crate::cluster::wire::message::{

@@ -29,8 +29,9 @@ mod comparisons;
 mod conf_changes;
 mod queries;
 
-use crate::api::client::{RawReply, Request, RequestKind, RequestResult, StateQuery};
 use crate::api::error::{RequestError, STATE_HAS_DIVERGED};
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::{Request, RequestKind, StateQuery};
 use crate::cluster::diagnostics::trace::BootstrapWait;
 use crate::cluster::{Cluster, Service};
 use crate::rsm::SessionOutcome;

@@ -14,8 +14,9 @@
 use std::collections::VecDeque;
 use std::num::NonZeroU64;
 
-use crate::api::client::{RequestKind, RequestResult};
 use crate::api::error::RequestError;
+use crate::api::reply::RequestResult;
+use crate::api::request::RequestKind;
 use crate::remote::call::{Call, Lane, Lanes};
 use crate::remote::wire;
 use crate::types::command_number::CommandNumber;

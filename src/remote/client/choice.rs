@@ -15,7 +15,7 @@ use crate::types::ids::ClusterId;
 
 /// The last pong of a node.
 #[derive(Clone, Copy)]
-pub(super) struct Answer<'a> {
+pub(super) struct NodePong<'a> {
     pub(super) pong: &'a Pong,
     /// Whether the node is one of the voters that decide.
     pub(super) counts: bool,
@@ -74,7 +74,7 @@ impl Choice {
     /// answered or is unreachable. Returns whether the client has changed from one cluster to another.
     pub(super) fn update<'a>(
         &mut self,
-        answers: impl Iterator<Item = Answer<'a>> + Clone,
+        answers: impl Iterator<Item = NodePong<'a>> + Clone,
         voters: usize,
         is_complete: bool,
     ) -> bool {
@@ -131,7 +131,7 @@ mod tests {
             name: String::new(),
         };
         let pongs = Vec::from_iter(nodes.split(' ').filter(|it| !"-?".contains(it)).map(pong));
-        let answers = pongs.iter().map(|pong| Answer { pong, counts: true });
+        let answers = pongs.iter().map(|pong| NodePong { pong, counts: true });
         let has_changed = choice.update(answers, nodes.split(' ').count(), !nodes.contains('?'));
         (choice.verdict, has_changed)
     }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::api::client::RequestResult;
+use crate::api::reply::RequestResult;
 use crate::remote::link::{Link, Network};
 use crate::remote::wire::{self, BATCH_BYTES, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
@@ -28,7 +28,7 @@ pub(super) fn ping_interval_us(is_needed: bool, silent_us: Option<u64>) -> u64 {
     }
 }
 
-pub(super) struct Connection<T> {
+pub(super) struct NodeConnection<T> {
     /// Identifies the connection in all datagrams of the node.
     pub(super) instance: NodeInstance,
     pub(super) opened_at: Time,
@@ -47,14 +47,14 @@ pub(super) struct Connection<T> {
     loss: Option<&'static str>,
 }
 
-impl<T> Connection<T> {
+impl<T> NodeConnection<T> {
     pub(super) fn new(
         instance: NodeInstance,
         link: Link,
         round_trip_us: u64,
         now: Time,
-    ) -> Connection<T> {
-        Connection {
+    ) -> NodeConnection<T> {
+        NodeConnection {
             instance,
             opened_at: now,
             calls: InFlight::new(),
@@ -161,7 +161,7 @@ impl<T> Connection<T> {
 
     /// Sends what is due, and returns when to call it next.
     pub(super) fn flush(&mut self, network: &mut impl Network, is_needed: bool, now: Time) -> Time {
-        let interval_us = |it: &Connection<T>| {
+        let interval_us = |it: &NodeConnection<T>| {
             ping_interval_us(is_needed, it.silent_since.map(|_| it.overdue_us(now)))
         };
         if self.pinged_at.is_none_or(|at| now.since(at) >= interval_us(self)) {

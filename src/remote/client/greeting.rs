@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 
 use crate::remote::link::{Identity, Link, LinkSettings, Network};
-use crate::remote::wire::{Handshake, MAX_CLIENTS};
+use crate::remote::wire::Handshake;
 use crate::types::ids::{NodeInstance, Time};
 
-use super::connection::Connection;
+use super::connection::NodeConnection;
 
 pub(super) struct Greeting {
     identity: Identity,
@@ -16,14 +16,6 @@ pub(super) struct Greeting {
     cookie: u64,
     /// When the first and the last hello with this cookie were sent.
     sent_at: Option<(Time, Time)>,
-}
-
-/// An answer of the node.
-pub(super) enum Progress {
-    Challenged,
-    Welcomed(NodeInstance),
-    /// Contains the rest of a sentence about the node.
-    Refused(String),
 }
 
 impl Greeting {
@@ -39,21 +31,15 @@ impl Greeting {
         self.cookie != 0
     }
 
-    pub(super) fn on_datagram(&mut self, datagram: &mut [u8]) -> Option<Progress> {
-        Some(match self.identity.open(datagram)?.1 {
-            Handshake::Challenge { cookie } if cookie != self.cookie => {
-                (self.cookie, self.sent_at) = (cookie, None);
-                Progress::Challenged
-            }
-            Handshake::Welcome(session) => Progress::Welcomed(session),
-            Handshake::OtherCluster => {
-                Progress::Refused("has another value for the key cluster".to_string())
-            }
-            Handshake::TooManyClients => {
-                Progress::Refused(format!("has too many clients (the limit is {MAX_CLIENTS})"))
-            }
-            Handshake::Challenge { .. } | Handshake::Hello { .. } => return None,
-        })
+    /// Returns the message in a datagram, unless it repeats the last challenge.
+    pub(super) fn on_datagram(&mut self, datagram: &mut [u8]) -> Option<Handshake> {
+        let (_, message) = self.identity.open(datagram)?;
+        match message {
+            Handshake::Challenge { cookie } if cookie == self.cookie => return None,
+            Handshake::Challenge { cookie } => (self.cookie, self.sent_at) = (cookie, None),
+            _ => {}
+        }
+        Some(message)
     }
 
     /// Continues with the session from a welcome.
@@ -62,11 +48,11 @@ impl Greeting {
         session: NodeInstance,
         settings: &LinkSettings,
         now: Time,
-    ) -> Connection<T> {
+    ) -> NodeConnection<T> {
         let round_trip_us = self.sent_at.map_or(0, |(first, _)| now.since(first));
         let instance = self.identity.instance;
         let link = Link::new(self.identity, (self.address, session), settings);
-        Connection::new(instance, link, round_trip_us, now)
+        NodeConnection::new(instance, link, round_trip_us, now)
     }
 
     /// Sends a hello if it is due, and returns when to call it next.

@@ -4,13 +4,13 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use crate::remote::link::{Identity, LinkSettings, Network};
-use crate::remote::wire::Pong;
+use crate::remote::wire::{Handshake, MAX_CLIENTS, Pong, Refusal};
 use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 
 use super::calls::{OpenCall, Waiting};
-use super::connection::{Connection, PING_US, ping_interval_us};
-use super::greeting::{Greeting, Progress};
+use super::connection::{NodeConnection, PING_US, ping_interval_us};
+use super::greeting::Greeting;
 
 /// Time after which a node is asked again that has refused the client, or whose name has no address.
 /// In microseconds.
@@ -30,7 +30,7 @@ pub(super) struct Node<T> {
     /// Whether the address is in the client's file, and whether it belongs to a voter there.
     pub(super) is_configured: bool,
     pub(super) is_configured_voter: bool,
-    pub(super) connection: Option<Connection<T>>,
+    pub(super) connection: Option<NodeConnection<T>>,
     /// The waiting calls that only this node can answer.
     pub(super) calls: Waiting<T>,
     /// When a call last named this node, and when `calls` last stopped being empty.
@@ -110,7 +110,8 @@ impl<T> Node<T> {
         }
     }
 
-    /// Processes a datagram if it belongs to a handshake with this node. Returns whether it does.
+    /// Processes a datagram if it belongs to a handshake with this node. Returns whether it is a
+    /// refusal because of too many clients.
     pub(super) fn on_handshake(
         &mut self,
         (datagram, to): (&mut [u8], NodeInstance),
@@ -122,18 +123,25 @@ impl<T> Node<T> {
             return false;
         };
         match greetings[position].on_datagram(datagram) {
-            Some(Progress::Challenged) => self.search.silent_since = Some(now),
-            Some(Progress::Welcomed(session)) => {
+            Some(Handshake::Challenge { .. }) => self.search.silent_since = Some(now),
+            Some(Handshake::Welcome(session)) => {
                 self.connection = Some(greetings.remove(position).open(session, settings, now));
                 self.stop_search();
             }
-            Some(Progress::Refused(reason)) => {
+            Some(Handshake::Refused(refusal)) => {
                 greetings.remove(position);
+                let reason = match refusal {
+                    Refusal::OtherCluster => "has another value for the key cluster".to_string(),
+                    Refusal::TooManyClients => {
+                        format!("has too many clients (the limit is {MAX_CLIENTS})")
+                    }
+                };
                 self.on_refused(reason, now);
+                return refusal == Refusal::TooManyClients;
             }
-            None => {}
+            Some(Handshake::Hello { .. }) | None => {}
         }
-        true
+        false
     }
 
     fn on_refused(&mut self, reason: String, now: Time) {

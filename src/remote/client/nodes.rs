@@ -8,8 +8,8 @@ use crate::remote::wire::{Pong, Standing};
 use crate::types::ids::Time;
 use crate::types::membership::address::NodeAddress;
 
-use super::choice::{Answer, Choice, Verdict};
-use super::connection::Connection;
+use super::choice::{Choice, NodePong, Verdict};
+use super::connection::NodeConnection;
 use super::node::Node;
 
 /// Time for which the connection to a node stays open after a call has named it, in microseconds.
@@ -71,7 +71,7 @@ impl<T> Nodes<T> {
         }
     }
 
-    pub(super) fn connections(&self) -> impl Iterator<Item = &Connection<T>> {
+    pub(super) fn connections(&self) -> impl Iterator<Item = &NodeConnection<T>> {
         self.all.iter().filter_map(|node| node.connection.as_ref())
     }
 
@@ -147,7 +147,7 @@ impl<T> Nodes<T> {
         let voters =
             if is_learned { self.voters.len() } else { counts.iter().filter(|it| **it).count() };
         let answers =
-            nodes().filter_map(|(node, counts)| Some(Answer { pong: node.pong()?, counts }));
+            nodes().filter_map(|(node, counts)| Some(NodePong { pong: node.pong()?, counts }));
         self.choice.update(answers, voters, is_complete)
     }
 

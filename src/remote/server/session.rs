@@ -8,21 +8,23 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
-use crate::api::client::RequestResult;
 use crate::api::error::RequestError;
+use crate::api::reply::RequestResult;
 use crate::remote::call::{Call, Lane, Lanes};
 use crate::remote::link::{Link, Network};
-use crate::remote::wire::{self, MAX_IN_FLIGHT, MessageKind, Pong};
+use crate::remote::wire::{self, MAX_IN_FLIGHT, MIN_SILENCE_US, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::{NodeId, NodeInstance, Time};
 use crate::types::limit::Limit;
 
-use super::outbox::Outbox;
+use super::result_queue::ResultQueue;
 use super::ticket::Ticket;
 
 /// A client is disconnected if it is silent for this time, in microseconds.
 const IDLE_TIMEOUT_US: u64 = 10_000_000;
+/// The same if a full node needs its place, in microseconds. An idle client sends a ping each second.
+const IDLE_TIMEOUT_IF_FULL_US: u64 = 3_000_000;
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Approximate memory of a queued call without its value, in bytes.
@@ -49,7 +51,7 @@ pub(crate) trait Host {
     /// `Server::on_result` later. A request gets the same checks as one of the node's own program.
     fn start(&mut self, ticket: Ticket, call: Call) -> Option<RequestResult>;
 
-    /// Drops a started read. Its result is ignored.
+    /// Drops a started read, unless it has ended. Its result is ignored.
     fn cancel(&mut self, ticket: Ticket);
 
     /// Frees what the host keeps for a session that has ended.
@@ -63,7 +65,7 @@ struct Queued {
     bytes: usize,
 }
 
-pub(super) struct Session {
+pub(super) struct ClientSession {
     pub(super) instance: NodeInstance,
     pub(super) link: Link,
     /// Whether the client may only read the status and the metrics.
@@ -78,15 +80,20 @@ pub(super) struct Session {
     writes: usize,
     /// The longest one of the recent replies to queries, in bytes.
     expected_bytes: usize,
-    urgent_results: Outbox,
-    results: Outbox,
-    heard_at: Time,
+    urgent_results: ResultQueue,
+    results: ResultQueue,
+    pub(super) heard_at: Time,
     is_closed: bool,
 }
 
-impl Session {
-    pub(super) fn new(instance: NodeInstance, link: Link, is_limited: bool, now: Time) -> Session {
-        Session {
+impl ClientSession {
+    pub(super) fn new(
+        instance: NodeInstance,
+        link: Link,
+        is_limited: bool,
+        now: Time,
+    ) -> ClientSession {
+        ClientSession {
             instance,
             link,
             is_limited,
@@ -96,8 +103,8 @@ impl Session {
             reads: Lanes::default(),
             writes: 0,
             expected_bytes: FIRST_EXPECTED_BYTES,
-            urgent_results: Outbox::default(),
-            results: Outbox::default(),
+            urgent_results: ResultQueue::default(),
+            results: ResultQueue::default(),
             heard_at: now,
             is_closed: false,
         }
@@ -257,7 +264,7 @@ impl Session {
         self.encode_results();
     }
 
-    /// Encodes results until the turns of both outboxes end.
+    /// Encodes results until the turns of both queues end.
     fn encode_results(&mut self) {
         for results in [&mut self.urgent_results, &mut self.results] {
             while !self.is_closed
@@ -271,6 +278,17 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Returns whether a new session from this address takes the place of this one.
+    ///
+    /// A client keeps its address when it reconnects. But the address alone is no proof, because a
+    /// client can reach one node in two ways at once.
+    pub(super) fn is_replaced_by(&self, address: SocketAddr, is_full: bool, now: Time) -> bool {
+        let silent_us = now.since(self.heard_at);
+        self.is_closed
+            || address == self.link.address && silent_us >= MIN_SILENCE_US
+            || is_full && silent_us >= IDLE_TIMEOUT_IF_FULL_US
     }
 
     /// Ends the session with the next flush.
@@ -289,13 +307,8 @@ impl Session {
         if self.is_closed { 0 } else { self.reads[Lane::Watch].len() }
     }
 
-    /// Sends what is due. Returns when to call it next, or `None` if the session has ended.
-    pub(super) fn flush(
-        &mut self,
-        host: &mut impl Host,
-        network: &mut impl Network,
-        now: Time,
-    ) -> Option<Time> {
+    /// Passes results to the link. Returns whether it has taken all of them, and has room for more.
+    pub(super) fn fill_link(&mut self, now: Time) -> bool {
         self.encode_results();
         self.urgent_results.start_turn();
         self.results.start_turn();
@@ -305,6 +318,17 @@ impl Session {
         {
             self.link.send_ordered(message, now);
         }
+        !self.is_closed && self.link.has_room() && self.unencoded_results() == 0
+    }
+
+    /// Sends what is due. Returns when to call it next, or `None` if the session has ended.
+    pub(super) fn flush(
+        &mut self,
+        host: &mut impl Host,
+        network: &mut impl Network,
+        now: Time,
+    ) -> Option<Time> {
+        self.fill_link(now);
         self.link.flush(network, now);
         let idle_at = self.heard_at.plus(IDLE_TIMEOUT_US);
         if !self.is_closed && now < idle_at {

@@ -2,18 +2,18 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, SendError, Sender};
+use crossbeam_channel::Receiver;
 use log::Level;
-use mio::{Events, Poll, Waker};
+use mio::{Events, Poll};
 
-use crate::api::error::RequestError;
+use crate::client::barrier::Barriers;
+use crate::client::queue::{InputQueue, Responder};
 use crate::remote::call::Call;
 use crate::remote::client::{RemoteClient, Target};
 use crate::runtime::clock::Moment;
-use crate::runtime::mailbox::Responder;
 use crate::runtime::resolver::lookup;
 use crate::runtime::udp::DatagramSocket;
 use crate::threads::callback_guard;
@@ -41,6 +41,8 @@ pub(super) enum ClientInput {
         responder: Responder,
         timeout_us: u64,
     },
+    /// A barrier with its timeout in microseconds.
+    Barrier(Responder, Option<u64>),
     Resolved(NodeAddress, Result<Vec<SocketAddr>, String>),
     /// End all calls, and the thread.
     Stop,
@@ -48,42 +50,17 @@ pub(super) enum ClientInput {
 
 /// The queue of the client's thread, and the values that the thread publishes.
 pub(super) struct Inbox {
-    queue: Sender<ClientInput>,
-    waker: Waker,
-    /// Whether the thread sleeps or is about to sleep.
-    pub(super) is_asleep: AtomicBool,
+    pub(super) queue: InputQueue<ClientInput>,
     /// See the functions of `Remote` with these names.
     pub(super) feature_level: AtomicU32,
     pub(super) cluster_changes: AtomicU64,
-}
-
-impl Inbox {
-    pub(super) fn new(queue: Sender<ClientInput>, waker: Waker) -> Inbox {
-        let (is_asleep, feature_level, cluster_changes) = Default::default();
-        Inbox { queue, waker, is_asleep, feature_level, cluster_changes }
-    }
-
-    pub(super) fn send(&self, input: ClientInput) {
-        if let Err(SendError(input)) = self.queue.send(input) {
-            return refuse(input);
-        }
-        if self.is_asleep.load(Ordering::SeqCst) && self.is_asleep.swap(false, Ordering::SeqCst) {
-            let _ = self.waker.wake();
-        }
-    }
-}
-
-/// Ends a call that comes after the end of the thread.
-fn refuse(input: ClientInput) {
-    if let ClientInput::Call { responder, .. } = input {
-        let _ = responder.answer(Err(RequestError::Stopped));
-    }
 }
 
 pub(super) struct ClientThread {
     client: RemoteClient<Responder>,
     socket: DatagramSocket,
     inbox: Arc<Inbox>,
+    barriers: Barriers,
     is_stopping: bool,
 }
 
@@ -93,7 +70,7 @@ impl ClientThread {
         socket: DatagramSocket,
         inbox: Arc<Inbox>,
     ) -> ClientThread {
-        ClientThread { client, socket, inbox, is_stopping: false }
+        ClientThread { client, socket, inbox, barriers: Barriers::new(), is_stopping: false }
     }
 
     /// Runs until `Stop`. Returns the reason why calls would get no answer at that time.
@@ -115,7 +92,8 @@ impl ClientThread {
                 self.resolve(name, now);
                 deadline = now;
             }
-            self.deliver();
+            self.deliver(now);
+            deadline = deadline.min(self.barriers.deadline());
             if self.is_stopping {
                 inputs.try_iter().for_each(|input| self.on_input(input, now));
                 return self.stop(now);
@@ -141,18 +119,21 @@ impl ClientThread {
                 return;
             }
         }
-        self.inbox.is_asleep.store(true, Ordering::SeqCst);
-        if inputs.is_empty() {
+        if self.inbox.queue.may_sleep() {
             let wait_us = deadline.since(started_at.elapsed()).min(MAX_SLEEP_US);
             let _ = poll.poll(events, Some(Duration::from_micros(wait_us)));
             spin.finish();
         }
-        self.inbox.is_asleep.store(false, Ordering::SeqCst);
+        self.inbox.queue.on_wake();
     }
 
     fn on_input(&mut self, input: ClientInput, now: Time) {
         match input {
-            ClientInput::Call { call, node, responder, timeout_us } => {
+            ClientInput::Barrier(responder, timeout_us) => {
+                self.barriers.add(responder, timeout_us, now)
+            }
+            ClientInput::Call { call, node, mut responder, timeout_us } => {
+                self.barriers.on_request(&mut responder);
                 self.client.call(responder, call, node.map(|it| *it), timeout_us, now);
             }
             ClientInput::Resolved(name, mut result) => {
@@ -171,7 +152,7 @@ impl ClientThread {
         let (inbox, owned) = (Arc::clone(&self.inbox), name.clone());
         let resolve = move || {
             let result = lookup(&owned).map_err(|error| error.to_string());
-            inbox.send(ClientInput::Resolved(owned, result));
+            inbox.queue.send(ClientInput::Resolved(owned, result));
         };
         if let Err(error) = std::thread::Builder::new().name("resolver".to_string()).spawn(resolve)
         {
@@ -181,19 +162,20 @@ impl ClientThread {
 
     /// Publishes the state, and then passes on the results, so that a caller sees the state that
     /// belongs to its result. The oldest result comes last, because its caller wakes up then.
-    fn deliver(&mut self) {
+    fn deliver(&mut self, now: Time) {
         self.inbox.feature_level.store(self.client.feature_level(), Ordering::Relaxed);
         self.inbox.cluster_changes.store(self.client.cluster_changes(), Ordering::SeqCst);
         self.client.output.warnings.drain(..).for_each(|text| warn(&text));
         while let Some((responder, result)) = self.client.output.results.pop() {
-            let _ = responder.answer(result);
+            let _ = self.barriers.answer(responder, result);
         }
+        self.barriers.release(now);
     }
 
     fn stop(mut self, now: Time) -> String {
         let problem = self.client.problem(now);
         self.client.end_calls();
-        self.deliver();
+        self.deliver(now);
         self.client.disconnect(&mut self.socket, now);
         problem
     }

@@ -5,10 +5,10 @@
 //!   Remote ─► client_thread ═══ event loop ─► gate ─► server_thread ─► requests of the node
 //! ```
 
+mod backend;
 mod backup;
 mod client_thread;
 pub(super) mod gate;
-mod handle;
 pub(super) mod network;
 mod server_thread;
 
@@ -19,11 +19,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::client::ledger::{NewCommand, Tracking, WriteKind};
-use crate::api::client::{Pending, Reply, Request, RequestKind, StateQuery};
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
+use crate::api::reply::Reply;
+use crate::api::request::Request;
 use crate::api::status::Status;
+use crate::client::{Backend, Handle, Pending, Tracking, WriteKind, process};
 use crate::remote::call::Call;
 use crate::remote::client::Target;
 use crate::remote::wire::CHUNK_BYTES;
@@ -31,9 +32,9 @@ use crate::types::encoding::reader::Reader;
 use crate::types::encoding::snapshot::take_snapshot_meta;
 use crate::types::membership::address::NodeAddress;
 
+use self::backend::RemoteBackend;
 use self::backup::Download;
-use self::handle::{Handle, Owner};
-use super::client_side::{self, ClientSide, Origin};
+use self::client_thread::NAME;
 use super::export::Export;
 
 /// Time that a node may take for the snapshot of a backup, or for a part of it, in microseconds.
@@ -61,9 +62,8 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 /// ```
 #[derive(Clone)]
 pub struct Remote {
-    handle: Arc<Handle>,
-    /// `None` in a weak handle.
-    _owner: Option<Arc<Owner>>,
+    backend: Arc<RemoteBackend>,
+    pub(super) handle: Handle,
 }
 
 impl Remote {
@@ -79,22 +79,25 @@ impl Remote {
         C: TryInto<Config>,
         Error: From<C::Error>,
     {
-        let handle = Arc::new(Handle::start(config.try_into()?)?);
-        Ok(Remote { _owner: Some(Arc::new(Owner(Arc::clone(&handle)))), handle })
+        let backend = Arc::new(RemoteBackend::start(config.try_into()?)?);
+        let handle = Handle::new(backend.clone(), backend.config.clone(), NAME, false);
+        process::register(&handle);
+        Ok(Remote { backend, handle })
     }
 
     /// Blocks until the cluster answers a linearizable read, which needs a leader and a majority.
     ///
     /// # Errors
     ///
-    /// After `limit`, [`Unavailable`](RequestError::Unavailable) names the nodes that are missing.
+    /// After `limit`, [`Unavailable`](RequestError::Unavailable) names the nodes that are missing. If all
+    /// nodes have too many clients, this error comes at once.
     pub fn wait_ready(&self, limit: Duration) -> Result<(), RequestError> {
         self.read_at(None, limit)
     }
 
     /// Ends the client and all its clones. It refuses new requests with
-    /// [`Stopped`](RequestError::Stopped), and releases its locks, jobs and held keys. It then blocks
-    /// until the pending commands have ended, but at most for `limit`. Later calls return `Ok`, and can
+    /// [`Stopped`](RequestError::Stopped), and [ends its guards](crate::guide::shutdown#locks-and-jobs). It
+    /// then blocks until the pending commands have ended, but at most for `limit`. Later calls return `Ok`, and can
     /// shorten the wait of the first one.
     ///
     /// [Urgent](Request::urgent) requests are still accepted during the wait, so that leases last.
@@ -107,32 +110,32 @@ impl Remote {
     /// of a node, the call cannot block. It returns an error without counts, and the client logs them
     /// later.
     pub fn close(&self, limit: Duration) -> Result<(), CloseError> {
-        self.handle.close(limit)
+        self.handle.end(limit)
     }
 
     /// Returns a handle that does not keep the client running, for example for a background thread.
     /// After the end of the client, its requests fail with [`Stopped`](RequestError::Stopped).
     pub fn weak(&self) -> Remote {
-        Remote { handle: Arc::clone(&self.handle), _owner: None }
+        Remote { backend: Arc::clone(&self.backend), handle: self.handle.weak() }
     }
 
     /// Returns how often the client has [changed to another cluster](crate::guide::remote_clients#the-choice-of-the-cluster),
     /// without blocking. After a change, indexes and versions from before have no meaning.
     pub fn cluster_changes(&self) -> u64 {
-        self.handle.cluster_changes()
+        self.backend.cluster_changes()
     }
 
     /// Returns the config of this client.
     #[doc(hidden)]
     pub fn config(&self) -> &Config {
-        &self.handle.config
+        &self.backend.config
     }
 
     /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
     /// reported, without blocking. It is 0 before the first request.
     #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {
-        self.handle.feature_level()
+        self.backend.feature_level()
     }
 
     /// Sends a request, like [`RaftNode::client_request`](crate::RaftNode::client_request): with the
@@ -143,51 +146,7 @@ impl Remote {
     ///
     /// After an error of this function, nothing was sent.
     pub fn client_request(&self, request: impl Into<Request>) -> Result<Pending, RequestError> {
-        self.send_from(request.into(), self.client_side().origin(&WriteKind::REQUEST))
-    }
-
-    pub(crate) fn send_from(
-        &self,
-        request: Request,
-        origin: Origin<'_>,
-    ) -> Result<Pending, RequestError> {
-        let is_urgent = request.is_urgent && matches!(request.kind, RequestKind::Command { .. });
-        let origin =
-            origin.map(|(caller, it)| (caller, if is_urgent { Tracking::Urgent } else { it }));
-        client_side::send(request, origin, |request, command| {
-            self.request_at(request, None, command)
-        })
-    }
-
-    pub(crate) fn client_side(&self) -> &ClientSide {
-        &self.handle.client_side
-    }
-
-    fn request_at(
-        &self,
-        mut request: Request,
-        node: Option<Target>,
-        command: Option<NewCommand>,
-    ) -> Result<Pending, RequestError> {
-        let settings = self.handle.config.settings();
-        let bytes = request.checked_size(settings.max_value_bytes)?;
-        if let RequestKind::Read {
-            query: StateQuery::Function(_) | StateQuery::Condition(_), ..
-        } = request.kind
-        {
-            let reason = "a function cannot be sent to another process".to_string();
-            return Err(RequestError::Invalid { reason });
-        }
-        if let RequestKind::Until(condition) = request.kind {
-            let reason = format!("{condition} concerns a node, so send it to a RaftNode");
-            return Err(RequestError::Invalid { reason });
-        }
-        if let RequestKind::Read { is_local, .. } = &mut request.kind {
-            // Another node may have answered the earlier commands.
-            *is_local &= !request.is_after_commands;
-        }
-        let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
-        self.handle.call(Call::Request(request), node, bytes, timeout_us, command)
+        self.handle.send(request.into(), Tracking::Write(&WriteKind::REQUEST))
     }
 
     /// Sends a short call to each of these nodes, and waits for the results.
@@ -196,9 +155,9 @@ impl Remote {
         call: &Call,
         nodes: Vec<Target>,
     ) -> Vec<(String, Result<Reply, RequestError>)> {
-        let timeout_us = self.handle.config.settings().request_timeout_us;
+        let timeout_us = self.backend.config.settings().request_timeout_us;
         let send = |node: Target| {
-            (node.0.clone(), self.handle.call(call.clone(), Some(node), 0, timeout_us, None))
+            (node.0.clone(), self.backend.call(call.clone(), Some(node), timeout_us))
         };
         let sent = Vec::from_iter(nodes.into_iter().map(send));
         sent.into_iter().map(|(name, pending)| (name, pending.and_then(Pending::wait))).collect()
@@ -214,7 +173,7 @@ impl Remote {
     }
 
     fn find_nodes(&self) -> BTreeMap<String, (NodeAddress, Result<Status, RequestError>)> {
-        let configured = self.handle.config.settings().nodes.iter();
+        let configured = self.backend.config.settings().nodes.iter();
         let mut next =
             BTreeMap::from_iter(configured.map(|it| (it.name.clone(), it.address.clone())));
         let mut found = BTreeMap::new();
@@ -280,7 +239,7 @@ impl Remote {
         };
         let mut download = Download::start(to.as_ref())?;
         let leader = self.find_leader().map_err(failed)?;
-        let call = |call| self.handle.call(call, Some(leader.clone()), 0, BACKUP_TIMEOUT_US, None);
+        let call = |call| self.backend.call(call, Some(leader.clone()), BACKUP_TIMEOUT_US);
         let reply = call(Call::Backup).and_then(Pending::wait).map_err(failed)?;
         let id = take_snapshot_meta(&mut Reader::over(reply.bytes()));
         let id = id.map_err(|_| failed(invalid_reply()))?;
@@ -298,7 +257,7 @@ impl Remote {
     /// Waits until this node, or the best one, has applied everything that was committed before.
     fn read_at(&self, node: Option<Target>, limit: Duration) -> Result<(), RequestError> {
         // A lookup is the only linearizable read that calls no state machine.
-        match self.request_at(Request::lookup("~").within(limit), node, None)?.wait() {
+        match self.backend.request_at(Request::lookup("~").within(limit), node, None)?.wait() {
             Ok(_) | Err(RequestError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -306,13 +265,11 @@ impl Remote {
 
     /// Returns the leader, after it has applied everything that was committed before the call.
     fn find_leader(&self) -> Result<Target, RequestError> {
-        let timeout_us = self.handle.config.settings().request_timeout_us;
+        let timeout_us = self.backend.config.settings().request_timeout_us;
         let read = |node| self.read_at(node, Duration::from_micros(timeout_us));
         read(None)?;
-        let status = decode_status(
-            &self.handle.call(Call::Status, None, 0, timeout_us, None)?.wait()?,
-            None,
-        )?;
+        let status =
+            decode_status(&self.backend.call(Call::Status, None, timeout_us)?.wait()?, None)?;
         let leader = status.members.into_iter().find(|it| Some(&it.name) == status.leader.as_ref());
         let reason = "the leader has just changed".to_string();
         let leader = leader.map(|it| (it.name, it.address));
@@ -346,6 +303,6 @@ fn invalid_reply() -> RequestError {
 
 impl fmt::Debug for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Remote").field(&Vec::from_iter(self.handle.config.names())).finish()
+        f.debug_tuple("Remote").field(&Vec::from_iter(self.backend.config.names())).finish()
     }
 }

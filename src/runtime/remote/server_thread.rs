@@ -11,12 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender};
 use futures_channel::oneshot;
+use log::Level;
 
-use crate::api::client::{Pending, RawReply, RequestResult};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
 use crate::api::metrics::prometheus;
+use crate::api::reply::{RawReply, RequestResult};
 use crate::api::status::Role;
+use crate::client::Pending;
 use crate::remote::call::{Call, Lane};
 use crate::remote::server::{Host, Server, Ticket};
 use crate::remote::wire::{CHUNK_BYTES, Pong, Standing};
@@ -25,6 +27,7 @@ use crate::runtime::clock::Moment;
 use crate::runtime::mailbox::{Mailbox, NodeInput};
 use crate::runtime::udp::DatagramSocket;
 use crate::threads::callback_guard;
+use crate::threads::program_log::{self, Fields};
 use crate::threads::spin_wait::SpinWait;
 use crate::types::encoding::output::Output;
 use crate::types::encoding::snapshot::put_snapshot_meta;
@@ -260,6 +263,10 @@ pub(super) fn run(
         }
         while let Some((ticket, result)) = host.take_command(&waker) {
             server.on_result(ticket, result, &host);
+        }
+        if let Some(text) = server.warning.take() {
+            let name = &host.mailbox.name;
+            program_log::write(Level::Warn, name, format_args!("{text}"), Fields::default());
         }
         let now = started_at.elapsed();
         if is_stopping {

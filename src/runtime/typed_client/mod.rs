@@ -1,34 +1,31 @@
-//! The typed client of a node: `Client`, and `PendingReply` for the answers to its requests.
+//! The typed client of a node: `Client`.
 
 mod reader;
 
 use std::any::type_name;
 use std::fmt;
-use std::future::Future;
 use std::marker::PhantomData;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::client::ledger::{Caller, Tracking, WriteKind};
-use crate::api::client::{Pending, RawReply, Request};
 use crate::api::config::Config;
 use crate::api::error::RequestError;
-use crate::api::recorder::RequestLabel;
 use crate::api::replicated::{Codec, Replicated};
+use crate::api::reply::RawReply;
+use crate::api::request::Request;
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
-use crate::runtime::client_side::{self, Origin};
+use crate::client::{Handle, PendingReply, Tracking, WriteKind};
 use crate::runtime::node::RaftNode;
 use crate::runtime::remote::Remote;
 use crate::types::encoding::content::without_values;
-use crate::types::encoding::output::Output;
 
-use self::reader::{TypedReader, Waiter};
+use self::reader::{ReadGuard, TypedReader};
+
+const TRACKING: Tracking = Tracking::Write(&WriteKind::COMMAND);
 
 /// Sends commands and queries with the types of your state machine.
 ///
@@ -82,14 +79,9 @@ use self::reader::{TypedReader, Waiter};
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
 pub struct Client<M, E = RaftNode> {
-    node: E,
-    /// `None` if its requests belong to the library.
-    caller: Option<Arc<Caller>>,
-    /// An error if the state machine of the node is not an `M`.
-    type_check: Result<(), RequestError>,
-    timeout: Option<Duration>,
-    is_after_commands: bool,
-    is_urgent: bool,
+    handle: Handle,
+    /// Only for `node`.
+    endpoint: Arc<E>,
     state_machine: PhantomData<fn(M)>,
 }
 
@@ -97,40 +89,24 @@ impl<M: StateMachine> Client<M> {
     /// Creates a client of this node. If the state machine of the node has another type, all
     /// requests end with [`RequestError::Invalid`].
     pub fn new(node: &RaftNode) -> Client<M> {
-        Client {
-            node: node.clone(),
-            caller: Some(Caller::new(node.client_side().ledger())),
-            type_check: node.check_state_machine::<M>(),
-            timeout: None,
-            is_after_commands: false,
-            is_urgent: false,
-            state_machine: PhantomData,
-        }
+        Client::at(node)
     }
 
     /// Creates a client in a process that is not a member. A function cannot be sent to another
     /// process, so this client reads the state with [`ask`](Client::ask).
     pub fn remote(cluster: &Remote) -> Client<M, Remote> {
-        Client {
-            node: cluster.clone(),
-            caller: Some(Caller::new(cluster.client_side().ledger())),
-            type_check: Ok(()),
-            timeout: None,
-            is_after_commands: false,
-            is_urgent: false,
-            state_machine: PhantomData,
-        }
+        Client::at(cluster)
     }
 
     /// Returns the node.
     pub fn node(&self) -> &RaftNode {
-        &self.node
+        &self.endpoint
     }
 
     /// Returns the config of the node.
     #[doc(hidden)]
     pub fn config(&self) -> &Config {
-        self.node.config()
+        self.handle.config()
     }
 
     /// Reads the state with this function (a linearizable read). At every node, the function sees
@@ -221,8 +197,8 @@ impl<M: StateMachine> Client<M> {
         condition: impl FnMut(&M) -> Option<R> + Send + 'static,
     ) -> PendingReply<R> {
         let reader = TypedReader::new(condition);
-        let waiter = Waiter(reader.clone());
-        self.send(Request::wait_until(reader), move |_| waiter.take_answer())
+        let guard = ReadGuard(reader.clone());
+        self.handle.call(Request::wait_until(reader), TRACKING, move |_| guard.take_answer())
     }
 
     fn read<R: Send + 'static, T>(
@@ -235,145 +211,70 @@ impl<M: StateMachine> Client<M> {
         let read_once = move |state: &M| function.take().map(|function| function(state));
         let reader = TypedReader::new(read_once);
         let request = Request::read_with(reader.clone(), is_local);
-        let waiter = Waiter(reader);
-        self.send(request, move |reply| Ok(finish(waiter.take_answer()?, reply.age)))
-    }
-}
-
-impl<M> Client<M, Remote> {
-    /// Returns the remote client.
-    pub(crate) fn cluster(&self) -> &Remote {
-        &self.node
+        let guard = ReadGuard(reader);
+        self.handle
+            .call(request, TRACKING, move |reply| Ok(finish(guard.take_answer()?, reply.age)))
     }
 }
 
 impl<M: StateMachine, E: Endpoint> Client<M, E> {
+    fn at(endpoint: &E) -> Client<M, E> {
+        let handle = endpoint.handle().new_client::<M>();
+        Client { handle, endpoint: Arc::new(endpoint.clone()), state_machine: PhantomData }
+    }
+
     /// Sends a query as JSON (a linearizable read), and decodes the answer.
     /// [`Replicated::on_query`] or [`StateMachine::query`] answers it. If the answer is not an `A`,
     /// the request ends with [`RequestError::Invalid`].
     pub fn ask<A: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> PendingReply<A> {
-        self.send(Request::query(query), |reply| decode_answer(&reply))
+        self.handle.call(Request::query(query), TRACKING, |reply| decode_answer(&reply))
     }
 
     /// Like [`ask`](Client::ask), for a query that waits until [`Replicated::on_watch`] has an
     /// answer. See [`Request::watch`].
     pub fn watch<A: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> PendingReply<A> {
-        self.send(Request::watch(query), |reply| decode_answer(&reply))
-    }
-
-    /// Sends a query or a watch whose answer the caller decodes.
-    pub(crate) fn read_output(&self, request: Request) -> PendingReply<Option<Output>> {
-        self.send(request, |reply| Ok(reply.output))
+        self.handle.call(Request::watch(query), TRACKING, |reply| decode_answer(&reply))
     }
 
     /// Returns a client whose requests end after this time at the latest. See [`Request::within`].
     pub fn within(&self, timeout: Duration) -> Client<M, E> {
-        Client { timeout: Some(timeout), ..self.clone() }
+        let mut client = self.clone();
+        client.handle.timeout = Some(timeout);
+        client
     }
 
     /// Returns a client whose queries also see the pending commands of the other clients of its node.
     /// See [`Request::after_commands`].
     pub fn after_commands(&self) -> Client<M, E> {
-        Client { is_after_commands: true, ..self.clone() }
-    }
-
-    /// Returns a client whose requests overtake the others of its [`Remote`]. See
-    /// [`Request::urgent`].
-    pub(crate) fn urgent(&self) -> Client<M, E> {
-        Client { is_urgent: true, ..self.clone() }
-    }
-
-    /// Returns a client for requests of the library. They neither follow commands, nor count as such.
-    pub(crate) fn detached(&self) -> Client<M, E> {
-        Client { caller: None, ..self.clone() }
-    }
-
-    /// Returns this client with another handle of the same node or remote client.
-    pub(crate) fn through(&self, node: E) -> Client<M, E> {
-        Client { node, ..self.clone() }
-    }
-
-    pub(crate) fn caller(&self) -> Option<&Arc<Caller>> {
-        self.caller.as_ref()
-    }
-
-    fn origin(&self, tracking: Tracking) -> Origin<'_> {
-        self.caller.as_ref().map(|caller| (caller, tracking))
-    }
-
-    fn send<T>(
-        &self,
-        request: Request,
-        finish: impl FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync + 'static,
-    ) -> PendingReply<T> {
-        self.send_as(Tracking::Write(&WriteKind::COMMAND), request, finish)
-    }
-
-    fn send_as<T>(
-        &self,
-        tracking: Tracking,
-        mut request: Request,
-        finish: impl FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync + 'static,
-    ) -> PendingReply<T> {
-        if let Some(timeout) = self.timeout {
-            request = request.within(timeout);
-        }
-        (request.is_after_commands, request.is_urgent) = (self.is_after_commands, self.is_urgent);
-        let (origin, is_command) =
-            (self.origin(tracking), request.label() == Some(RequestLabel::Command));
-        let sent = self.type_check.clone().and_then(|()| self.node.send_from(request, origin));
-        let pending =
-            sent.unwrap_or_else(|it| client_side::failed(it, origin.filter(|_| is_command)));
-        PendingReply { pending, finish: Some(Box::new(finish)) }
+        let mut client = self.clone();
+        client.handle.is_after_commands = true;
+        client
     }
 }
 
 /// The receiver of the requests of a [`Client`]: a [`RaftNode`] or a [`Remote`].
 #[doc(hidden)]
 pub trait Endpoint: Clone {
-    /// Sends a request, like [`RaftNode::client_request`].
-    fn send(&self, request: Request) -> Result<Pending, RequestError>;
-
-    #[doc(hidden)]
-    fn send_from(&self, request: Request, _: Origin<'_>) -> Result<Pending, RequestError> {
-        self.send(request)
-    }
+    /// Returns the handle of `client_request`.
+    fn handle(&self) -> &Handle;
 }
 
 impl Endpoint for RaftNode {
-    fn send(&self, request: Request) -> Result<Pending, RequestError> {
-        self.client_request(request)
-    }
-
-    fn send_from(&self, request: Request, origin: Origin<'_>) -> Result<Pending, RequestError> {
-        RaftNode::send_from(self, request, origin)
+    fn handle(&self) -> &Handle {
+        &self.handle
     }
 }
 
 impl Endpoint for Remote {
-    fn send(&self, request: Request) -> Result<Pending, RequestError> {
-        self.client_request(request)
-    }
-
-    fn send_from(&self, request: Request, origin: Origin<'_>) -> Result<Pending, RequestError> {
-        Remote::send_from(self, request, origin)
+    fn handle(&self) -> &Handle {
+        &self.handle
     }
 }
 
 impl<M: Replicated, E: Endpoint> Client<M, E> {
     /// Commits a command and returns the reply of the state machine.
     pub fn command(&self, command: M::Command) -> PendingReply<M::Reply> {
-        self.send(command.to_request(Internal(())), decode::<M::Reply>)
-    }
-
-    /// Like `command`, for a call of the shared structures. A command that could not be created fails.
-    pub(crate) fn command_as(
-        &self,
-        tracking: Tracking,
-        command: Result<M::Command, String>,
-    ) -> PendingReply<M::Reply> {
-        let request = command.map_or_else(Request::invalid, |it| it.to_request(Internal(())));
-        self.send_as(tracking, request, decode::<M::Reply>)
+        self.handle.call(command.to_request(Internal(())), TRACKING, decode::<M::Reply>)
     }
 
     /// Commits a command once, even if it is sent several times with this id, or at several nodes.
@@ -387,7 +288,7 @@ impl<M: Replicated, E: Endpoint> Client<M, E> {
         id: impl Into<String>,
         command: M::Command,
     ) -> PendingReply<M::Reply> {
-        self.send(command.to_request(Internal(())).id(id), decode::<M::Reply>)
+        self.handle.call(command.to_request(Internal(())).id(id), TRACKING, decode::<M::Reply>)
     }
 }
 
@@ -402,21 +303,13 @@ fn decode_answer<A: DeserializeOwned>(reply: &RawReply) -> Result<A, RequestErro
 
 fn decode<T: Codec>(reply: RawReply) -> Result<T, RequestError> {
     let index = reply.index;
-    let reason = match &reply.output {
-        None => "this node no longer stores it".to_string(),
-        Some(Output::Error(reason)) => reason.clone(),
-        Some(output) => match T::from_output(output, Internal(())) {
-            Ok(answer) => return Ok(answer),
-            Err(error) => without_values(&error),
-        },
-    };
-    Err(RequestError::NoReply { index, reason })
+    T::from_output(&reply.into_output()?, Internal(()))
+        .map_err(|error| RequestError::NoReply { index, reason: without_values(&error) })
 }
 
 impl<M, E: Clone> Clone for Client<M, E> {
     fn clone(&self) -> Client<M, E> {
-        let (node, caller) = (self.node.clone(), self.caller.clone());
-        Client { node, caller, type_check: self.type_check.clone(), ..*self }
+        Client { handle: self.handle.clone(), endpoint: Arc::clone(&self.endpoint), ..*self }
     }
 }
 
@@ -426,63 +319,11 @@ impl<M, E> fmt::Debug for Client<M, E> {
     }
 }
 
-type Finish<T> = Box<dyn FnOnce(RawReply) -> Result<T, RequestError> + Send + Sync>;
-
-/// The pending answer to a request of a [`Client`]. You can block on it or await it. If you drop it,
-/// a command continues, and its failure is [reported](crate::guide::requests#results-that-nobody-reads).
-/// A query that has not run yet is discarded.
-#[must_use = "the request may have failed"]
-pub struct PendingReply<T> {
-    pending: Pending,
-    /// Converts the reply. `None` after the answer was returned.
-    finish: Option<Finish<T>>,
-}
-
-impl<T> PendingReply<T> {
-    /// Blocks until the answer arrives. In a callback of a node, returns an error instead of
-    /// blocking, like [`Pending::wait`].
-    ///
-    /// # Errors
-    ///
-    /// In addition to the errors of [`RaftNode::client_request`] and [`Pending::wait`],
-    /// [`RequestError::NoReply`] means that the command was committed, but the reply is not
-    /// available.
-    ///
-    /// # Panics
-    ///
-    /// Panics if this value was polled as a future, and has already returned its answer.
-    pub fn wait(self) -> Result<T, RequestError> {
-        let finish = self.finish.expect(ANSWERED);
-        finish(self.pending.wait_raw()?)
-    }
-}
-
-const ANSWERED: &str = "a `PendingReply` was used after it had returned its answer";
-
-/// Panics if it is polled again after it was ready.
-impl<T> Future for PendingReply<T> {
-    type Output = Result<T, RequestError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = std::task::ready!(self.pending.poll_raw(context));
-        let finish = self.finish.take().expect(ANSWERED);
-        Poll::Ready(answer.and_then(finish))
-    }
-}
-
-impl<T> fmt::Debug for PendingReply<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PendingReply").field(&self.pending).finish()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_channel::oneshot;
-
     use super::*;
     use crate::api::error::BoxError;
-    use crate::threads::callback_guard::Process;
+    use crate::client::Output;
 
     #[derive(Debug, PartialEq)]
     struct Picture(Vec<u8>);
@@ -505,18 +346,5 @@ mod tests {
         for output in [Output::from_stored(b"[1,2]"), Some(Output::Json(().into()))] {
             assert!(matches!(picture(output), Err(RequestError::NoReply { index: 1, .. })));
         }
-    }
-
-    /// An error would invite the caller to repeat a command that has succeeded.
-    #[test]
-    #[should_panic(expected = "after it had returned its answer")]
-    fn waiting_for_an_answer_that_was_already_returned_panics() {
-        let (sender, receiver) = oneshot::channel();
-        sender.send(Ok(RawReply::new(1, 1, None)).into()).unwrap();
-        let pending = Pending::new(receiver, Process::current());
-        let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };
-        let answer = Pin::new(&mut reply).poll(&mut Context::from_waker(std::task::Waker::noop()));
-        assert_eq!(answer, Poll::Ready(Ok(())));
-        let _ = reply.wait();
     }
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::api::client::StateReader;
 use crate::api::error::RequestError;
+use crate::api::request::StateReader;
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
 use crate::threads::callback_guard::{self, drop_without_panic};
@@ -103,15 +103,15 @@ impl<M, F, R> Drop for TypedReader<M, F, R> {
 }
 
 /// The client of a query or a condition. The function is abandoned when this value is dropped.
-pub(super) struct Waiter<M, F, R>(pub(super) Arc<TypedReader<M, F, R>>);
+pub(super) struct ReadGuard<M, F, R>(pub(super) Arc<TypedReader<M, F, R>>);
 
-impl<M, F, R> Waiter<M, F, R> {
+impl<M, F, R> ReadGuard<M, F, R> {
     pub(super) fn take_answer(self) -> Result<R, RequestError> {
         self.0.take_answer()
     }
 }
 
-impl<M, F, R> Drop for Waiter<M, F, R> {
+impl<M, F, R> Drop for ReadGuard<M, F, R> {
     fn drop(&mut self) {
         self.0.is_abandoned.store(true, Ordering::SeqCst);
         self.0.clear();

@@ -19,7 +19,7 @@ pub enum Action {
     /// The locks that the session owns at its end get this delay.
     Join { member: Text, delay_ms: Option<u64> },
     /// Replies with the `ClaimState`, or with `None` for a claim that may not wait.
-    Claim { id: ClaimId, target: Target, holder: Holder, label: Option<Text> },
+    Claim { id: ClaimId, target: Target, holder: KeptBy, label: Option<Text> },
     /// Starts the leases again. Replies with the `Fate` of each claim.
     Renew { ids: Vec<ClaimId> },
     /// Like `Renew`. Also records that the program receives a claim that had to wait, at this Unix time.
@@ -32,7 +32,7 @@ pub enum Action {
     /// Applies all effects, or none. Replies with the `Outcome`. Each pair in `empty` is a map, and a prefix
     /// that must have no keys.
     Transaction {
-        claims: Vec<HeldClaim>,
+        claims: Vec<ClaimCondition>,
         versions: Vec<ExpectedVersion>,
         effects: Vec<Effect>,
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -97,7 +97,7 @@ pub enum HoldMode {
 /// The member or the lease that keeps a claim alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Holder {
+pub enum KeptBy {
     /// The claim ends when this member is marked down or up.
     Member { name: Text, session: u64 },
     /// The claim ends if it is not renewed for this time.
@@ -120,7 +120,7 @@ pub enum End {
 
 /// The condition that a claim is granted. With `is_done`, the transaction removes its job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HeldClaim {
+pub struct ClaimCondition {
     pub id: ClaimId,
     pub is_done: bool,
 }
@@ -146,7 +146,7 @@ pub enum Effect {
 
 impl Action {
     /// Returns a transaction whose only conditions are claims.
-    pub fn transaction(claims: Vec<HeldClaim>, effects: Vec<Effect>) -> Action {
+    pub fn transaction(claims: Vec<ClaimCondition>, effects: Vec<Effect>) -> Action {
         Action::Transaction { claims, versions: Vec::new(), effects, empty: Vec::new() }
     }
 

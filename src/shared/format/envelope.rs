@@ -4,9 +4,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::api::state_machine::sealed::Internal;
+use crate::client::Output;
+use crate::client::extension::Internal;
 use crate::shared::legacy::{self, OldFormat};
-use crate::types::encoding::output::Output;
 use crate::{BoxError, Codec, Request};
 
 use super::{Action, Answer, NAME, Query, Refusal, VERSION};
@@ -72,21 +72,21 @@ impl Query {
 
 /// The encoded result of a command of [`Shared`](crate::shared::Shared).
 #[derive(Clone, Debug, PartialEq)]
-pub struct Reply(pub(in crate::shared) Output);
+pub struct EncodedReply(pub(in crate::shared) Output);
 
-impl Reply {
+impl EncodedReply {
     pub(in crate::shared) fn new(
         result: Result<Answer, Refusal>,
         old_format: Option<OldFormat>,
-    ) -> Reply {
-        Reply(match old_format {
+    ) -> EncodedReply {
+        EncodedReply(match old_format {
             Some(format) => legacy::write_reply(result, format),
             None => to_output(&result),
         })
     }
 }
 
-impl Codec for Reply {
+impl Codec for EncodedReply {
     fn encode(&self) -> Result<Vec<u8>, BoxError> {
         match &self.0 {
             Output::Bytes(bytes) => Ok(bytes.to_vec()),
@@ -94,17 +94,17 @@ impl Codec for Reply {
         }
     }
 
-    fn decode(bytes: &[u8]) -> Result<Reply, BoxError> {
+    fn decode(bytes: &[u8]) -> Result<EncodedReply, BoxError> {
         let bytes_output = || Output::Bytes(bytes.to_vec().into());
-        Ok(Reply(Output::from_stored(bytes).unwrap_or_else(bytes_output)))
+        Ok(EncodedReply(Output::from_stored(bytes).unwrap_or_else(bytes_output)))
     }
 
     fn to_output(&self, _: Internal) -> Result<Output, BoxError> {
         Ok(self.0.clone())
     }
 
-    fn from_output(output: &Output, _: Internal) -> Result<Reply, BoxError> {
-        Ok(Reply(output.clone()))
+    fn from_output(output: &Output, _: Internal) -> Result<EncodedReply, BoxError> {
+        Ok(EncodedReply(output.clone()))
     }
 }
 
@@ -125,6 +125,10 @@ pub fn parse_reply<T: DeserializeOwned>(reply: &Output) -> Result<Result<T, Refu
 pub fn parse_answer<T: DeserializeOwned>(answer: &Output) -> Result<Option<T>, BoxError> {
     let mut list: Vec<T> = match answer {
         Output::Bytes(bytes) => rmp_serde::from_slice(bytes)?,
+        // An untyped state machine that wraps `Shared` returns its errors like this.
+        Output::Json(json) if json["error"].is_string() => {
+            return Err(json["error"].to_string().into());
+        }
         json => json.parse()?,
     };
     Ok(list.pop())

@@ -47,7 +47,7 @@ pub enum Query {
     TimesLeft { map: Text, prefix: Text, first: Text },
     /// Returns the next `Listing`.
     List { after: Option<(StructureKind, Text)> },
-    /// Waits until the request times out. It is the timer of a client, which has no async runtime.
+    /// Never has an answer. Only clients of an earlier release send it, as a timer.
     Pause,
 }
 

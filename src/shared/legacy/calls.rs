@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
-use crate::shared::format::{Action, Answer, End, Fate, Holder, Query, Refusal, Target};
+use crate::client::Output;
+use crate::shared::format::{Action, Answer, End, Fate, KeptBy, Query, Refusal, Target};
 use crate::shared::format::{NAME, check_version};
-use crate::types::encoding::output::Output;
 
 use super::OldFormat::{self, One, Two};
 
@@ -33,9 +33,9 @@ pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
                 _ => Target::Job { queue: name, max_attempts: None, delays_ms: Vec::new() },
             };
             let holder = match holder.as_u64() {
-                Some(ttl_ms) => Holder::Lease { ttl_ms },
+                Some(ttl_ms) => KeptBy::Lease { ttl_ms },
                 None => {
-                    from_value(holder).map(|(name, session)| Holder::Member { name, session })?
+                    from_value(holder).map(|(name, session)| KeptBy::Member { name, session })?
                 }
             };
             Action::Claim { id, target, holder, label: None }

@@ -15,7 +15,7 @@
 mod calls;
 mod snapshot;
 
-use super::format::{Action, Holder, LEVEL, Refusal};
+use super::format::{Action, KeptBy, LEVEL, Refusal};
 
 pub(super) use self::calls::{read_command, read_query, write_answer, write_reply};
 pub(super) use self::snapshot::{read_snapshot, write_snapshot};
@@ -59,7 +59,7 @@ impl Past {
         let has_period = matches!(
             action,
             Action::Write { ttl_ms: Some(_), .. }
-                | Action::Claim { holder: Holder::Lease { .. }, .. }
+                | Action::Claim { holder: KeptBy::Lease { .. }, .. }
         );
         match format {
             // The leader has written ticks only with `tick_ms`, so a period might never have ended.

@@ -14,14 +14,15 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 
-use self::participant::{Grant, Handle, Recall};
+use self::participant::{Grant, Participation, Recall};
 use super::attention::wait_for;
-use super::claimer::Claimer;
-use super::connection::Connection;
 use super::error::{Error, Loss};
 use super::format::{Query, Text};
+use super::guards::ClaimClient;
+use super::listing::Owner;
 use super::lock::LockGuard;
 use super::operation::Operation;
+use super::requester::Requester;
 
 /// Maximum number of [`Shards`] with one name.
 pub const MAX_SHARDS: u32 = 1024;
@@ -55,14 +56,14 @@ pub const MAX_SHARDS: u32 = 1024;
 #[derive(Clone)]
 pub struct Shards {
     name: Text,
-    connection: Connection,
-    participant: Arc<Handle>,
+    requester: Requester,
+    participant: Arc<Participation>,
 }
 
 impl Shards {
-    pub(super) fn new(claimer: Claimer, name: Text, count: u32) -> Shards {
-        let connection = claimer.connection.clone();
-        Shards { participant: Handle::new(claimer, &name, count), name, connection }
+    pub(super) fn new(client: ClaimClient, name: Text, count: u32) -> Shards {
+        let requester = client.requester.clone();
+        Shards { participant: Participation::new(client, &name, count), name, requester }
     }
 
     /// Waits until this process gets a further shard, also during an outage. A process that has not
@@ -72,14 +73,14 @@ impl Shards {
     /// [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard. After
     /// any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
     pub fn acquire(&self) -> Operation<Shard> {
-        let Shards { connection, participant, .. } = self.clone();
+        let shards = self.clone();
         wait_for("acquire", &self.name, async move {
-            let (grant, timeout) = (pin!(participant.next_grant()), pin!(timeout(connection)));
+            let (grant, timeout) = (pin!(shards.participant.next_grant()), pin!(shards.time_out()));
             let Grant { number, guard, recall } = match select(grant, timeout).await {
                 Either::Left((grant, _)) => grant?,
-                Either::Right((error, _)) => return Err(error),
+                Either::Right((result, _)) => return Err(result.err().unwrap_or(Error::TimedOut)),
             };
-            Ok(Shard { number, guard, recall, _participant: Arc::clone(&participant) })
+            Ok(Shard { number, guard, recall, _participant: Arc::clone(&shards.participant) })
         })
     }
 
@@ -88,21 +89,13 @@ impl Shards {
     pub fn leave(&self) {
         self.participant.leave();
     }
-}
 
-/// Returns the error with which a wait ends after the time of `within`.
-async fn timeout(connection: Connection) -> Error {
-    if connection.timeout.is_none() {
-        return std::future::pending().await;
-    }
-    let wait = match connection.start_wait() {
-        Ok(wait) => wait,
-        Err(error) => return error,
-    };
-    loop {
-        if let Err(error) = wait.round::<()>(&Query::Pause).await {
-            return error;
-        }
+    /// Ends after the time of `within`, when a read has confirmed that the cluster works.
+    async fn time_out(&self) -> Result<Option<Owner>, Error> {
+        let Some(time) = self.requester.handle.timeout else { return std::future::pending().await };
+        let wait = self.requester.start_wait()?;
+        self.participant.sleep(time).await?;
+        wait.requester.ask(Query::Owner { lock: Text::default() }).await
     }
 }
 
@@ -113,7 +106,7 @@ pub struct Shard {
     number: u32,
     pub(super) guard: LockGuard,
     recall: Recall,
-    _participant: Arc<Handle>,
+    _participant: Arc<Participation>,
 }
 
 impl Shard {

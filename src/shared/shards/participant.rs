@@ -1,13 +1,12 @@
 //! Acquires the share of one process, and recalls the shards that exceed it.
 //!
-//! A thread does this, because a share also changes while the program is in no call. The thread owns
-//! no client, so the last handle of the program still ends its node.
+//! The driver of the claims runs it, because a share also changes while the program is in no call. The
+//! driver has only a weak reference, so the last handle of the program still ends its node.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{self, Thread};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_channel::oneshot;
@@ -17,13 +16,13 @@ use futures_util::{FutureExt, StreamExt};
 use log::Level;
 use parking_lot::Mutex;
 
-use crate::api::client::ledger::Ledger;
+use crate::client::extension::{Process, log};
 use crate::shared::changes::Changes;
-use crate::shared::claimer::Claimer;
+use crate::shared::driver::Background;
 use crate::shared::error::{Error, Loss};
+use crate::shared::guards::ClaimClient;
 use crate::shared::lock::{Lock, LockGuard};
 use crate::shared::map::{HeldKey, Map};
-use crate::threads::program_log::{self, Fields};
 use crate::{RequestError, monotonic_time};
 
 use super::MAX_SHARDS;
@@ -44,53 +43,80 @@ pub struct Grant {
     pub recall: Recall,
 }
 
-type Waiter = oneshot::Sender<Result<Grant, Error>>;
+/// A call of `acquire`. It also gets the error of an outage, which it logs before it waits again.
+type GrantSender = oneshot::Sender<Result<Grant, Error>>;
 /// The error is that of each further `acquire`.
-type State = Mutex<Result<Participant, Error>>;
+type SharedParticipant = Mutex<Result<Participant, Error>>;
 
 /// The process takes part until this is dropped.
-pub struct Handle {
-    ledger: Arc<Ledger>,
-    state: Arc<State>,
+pub struct Participation {
+    process: Process,
+    name: String,
+    state: Arc<SharedParticipant>,
 }
 
-impl Handle {
-    pub fn new(claimer: Claimer, name: &str, count: u32) -> Arc<Handle> {
-        let ledger = Arc::clone(claimer.connection.client_side().ledger());
-        Arc::new(Handle { ledger, state: Arc::new(Participant::new(claimer, name, count).into()) })
+impl Participation {
+    pub fn new(client: ClaimClient, name: &str, count: u32) -> Arc<Participation> {
+        let (process, name) = (client.requester.handle.process(), format!("shards:{name}"));
+        let state = Arc::new(Participant::new(client, name.clone(), count).into());
+        Arc::new(Participation { process, name, state })
+    }
+
+    /// Changes the participant, and lets the driver continue with it.
+    fn with<T>(
+        &self,
+        change: impl FnOnce(&mut Participant) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        // A forked child may have inherited the lock in any state.
+        let mut state =
+            self.process.is_current().then(|| self.state.lock()).ok_or(RequestError::Forked)?;
+        let participant = state.as_mut().map_err(|error| error.clone())?;
+        let result = change(participant);
+        participant.waker.iter().for_each(Waker::wake_by_ref);
+        result
     }
 
     pub async fn next_grant(&self) -> Result<Grant, Error> {
-        // A forked child may have inherited the lock in any state.
-        if self.ledger.is_forked() {
-            return Err(RequestError::Forked.into());
+        loop {
+            let (waiter, grant) = oneshot::channel();
+            self.with(|participant| participant.add_waiter(waiter, &self.state))?;
+            match grant.await.unwrap_or(Err(Error::Lost(Loss::Ended))) {
+                Err(error) if is_temporary(&error) => {
+                    let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
+                    log(Level::Warn, "shared", text);
+                }
+                result => return result,
+            }
         }
-        let (waiter, grant) = oneshot::channel();
-        match &mut *self.state.lock() {
-            Ok(participant) => participant.add_waiter(waiter, &self.state)?,
-            Err(error) => return Err(error.clone()),
-        }
-        grant.await.unwrap_or(Err(Error::Lost(Loss::Ended)))
+    }
+
+    /// Ends after this time. The wait for a grant must have started.
+    pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
+        let (timer, ended) = oneshot::channel();
+        let ends_at = monotonic_time().saturating_add(time);
+        self.with(|participant| Ok(participant.timers.push((ends_at, timer))))?;
+        ended.await.or(Ok(()))
     }
 
     /// The keys of the shards stay until their drops, so that no process starts with another count.
     pub fn leave(&self) {
-        if !self.ledger.is_forked()
-            && let Ok(participant) = &mut *self.state.lock()
-        {
-            participant.fail(Error::Lost(Loss::Ended));
-            participant.thread.iter().for_each(Thread::unpark);
+        let _ = self.with(|participant| Ok(participant.fail(Error::Lost(Loss::Ended))));
+    }
+}
+
+/// The driver may hold the state at this moment, and must not be the one that ends the client.
+impl Drop for Participation {
+    fn drop(&mut self) {
+        if self.process.is_current() {
+            let _left = std::mem::replace(&mut *self.state.lock(), Err(Error::Lost(Loss::Ended)));
         }
     }
 }
 
-impl Drop for Handle {
-    fn drop(&mut self) {
-        if !self.ledger.is_forked() {
-            let left = std::mem::replace(&mut *self.state.lock(), Err(Error::Lost(Loss::Ended)));
-            left.into_iter().filter_map(|it| it.thread).for_each(|thread| thread.unpark());
-        }
-    }
+/// Returns whether the participant tries again after this error.
+fn is_temporary(error: &Error) -> bool {
+    error.is_outage()
+        || matches!(error, Error::Lost(cause) if !matches!(cause, Loss::Ended | Loss::Watchdog))
 }
 
 /// The end of a call.
@@ -109,17 +135,17 @@ enum Event {
 struct Calls(FuturesUnordered<Abortable<BoxFuture<'static, Event>>>);
 
 /// Cancels its call on drop.
-struct Call(AbortHandle);
+struct CallGuard(AbortHandle);
 
 impl Calls {
-    fn start(&self, future: impl Future<Output = Event> + Send + 'static) -> Call {
+    fn start(&self, future: impl Future<Output = Event> + Send + 'static) -> CallGuard {
         let (future, handle) = abortable(future.boxed());
         self.0.push(future);
-        Call(handle)
+        CallGuard(handle)
     }
 }
 
-impl Drop for Call {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -132,7 +158,7 @@ struct Owned {
     /// Its drop recalls the shard.
     keep: Option<oneshot::Sender<()>>,
     _key: HeldKey,
-    _losses: [Call; 2],
+    _losses: [CallGuard; 2],
 }
 
 struct Seat {
@@ -141,7 +167,7 @@ struct Seat {
     /// The first token and the latest guard, after the first reply.
     held: Option<(u64, HeldKey)>,
     /// Holds the key, or waits for its loss.
-    call: Call,
+    call: CallGuard,
 }
 
 struct Participant {
@@ -149,20 +175,23 @@ struct Participant {
     count: u32,
     /// For the locks. Only they have the watchdog of the client, because a process without a shard has
     /// no reason to call `keep_alive`.
-    claimer: Claimer,
+    client: ClaimClient,
     map: Map<Record>,
     seat_key: String,
-    thread: Option<Thread>,
+    /// Wakes the driver. `None` before the first `acquire`.
+    waker: Option<Waker>,
     calls: Calls,
-    waiters: VecDeque<Waiter>,
+    waiters: VecDeque<GrantSender>,
+    /// Each one is dropped at its time.
+    timers: Vec<(Duration, oneshot::Sender<()>)>,
     /// The error for the next `acquire`. After `leave`, it is that of all further ones.
     failure: Option<Error>,
     /// When the program last waited for a shard. `None` if this was longer ago than `PATIENCE`.
     asked_at: Option<Duration>,
     seat: Option<Seat>,
-    watch: Option<Call>,
+    watch: Option<CallGuard>,
     division: Division,
-    claiming: BTreeMap<u32, Call>,
+    claiming: BTreeMap<u32, CallGuard>,
     owned: BTreeMap<u32, Owned>,
     /// The shards that the copy of the map shows as free, although they are not.
     refused: BTreeSet<u32>,
@@ -172,45 +201,31 @@ struct Participant {
     has_logged_outage: bool,
 }
 
-struct Unpark(Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-fn run(state: &Weak<State>) {
-    let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let mut context = Context::from_waker(&waker);
-    while let Some(Ok(deadline)) =
-        state.upgrade().map(|it| it.lock().as_mut().map(|it| it.step(&mut context)).map_err(drop))
-    {
-        match deadline {
-            Some(at) => thread::park_timeout(at.saturating_sub(monotonic_time())),
-            None => thread::park(),
-        }
+impl Background for SharedParticipant {
+    fn step(&self) -> Duration {
+        self.lock().as_mut().ok().and_then(Participant::step).unwrap_or(Duration::MAX)
     }
 }
 
 impl Participant {
-    fn new(mut claimer: Claimer, name: &str, count: u32) -> Result<Participant, Error> {
+    fn new(mut client: ClaimClient, name: String, count: u32) -> Result<Participant, Error> {
         if !(1..=MAX_SHARDS).contains(&count) {
             let reason = format!("the count of shards must be from 1 to {MAX_SHARDS}, not {count}");
             return Err(Error::Limit(reason));
         }
         let process = getrandom::u64()
             .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
-        claimer.connection = claimer.connection.within(None);
-        let (name, mut for_keys) = (format!("shards:{name}"), claimer.clone());
+        client.requester = client.requester.within(None);
+        let mut for_keys = client.clone();
         for_keys.watchdog = None;
         Ok(Participant {
             map: Map::new(for_keys, name.as_str().into()),
             name,
             count,
-            claimer,
+            client,
             seat_key: seat_key(process),
-            thread: None,
+            waker: None,
+            timers: Vec::new(),
             calls: Calls::default(),
             waiters: VecDeque::new(),
             failure: None,
@@ -227,25 +242,27 @@ impl Participant {
         })
     }
 
-    fn add_waiter(&mut self, waiter: Waiter, state: &Arc<State>) -> Result<(), Error> {
+    fn add_waiter(
+        &mut self,
+        waiter: GrantSender,
+        state: &Arc<SharedParticipant>,
+    ) -> Result<(), Error> {
         if let Some(error) = self.failure.clone() {
             self.failure.take_if(|it| *it != Error::Lost(Loss::Ended));
             return Err(error);
         }
-        if self.thread.is_none() {
-            let (builder, state) = (thread::Builder::new(), Arc::downgrade(state));
-            let spawned = builder.name("kontiki-shards".to_string()).spawn(move || run(&state));
-            let failed = |error| Error::Limit(format!("cannot start a thread: {error}"));
-            self.thread = Some(spawned.map_err(failed)?.thread().clone());
+        if self.waker.is_none() {
+            let work = Arc::downgrade(state) as Weak<SharedParticipant>;
+            self.waker = Some(self.client.driver()?.add_background(work));
         }
         self.waiters.push_back(waiter);
-        self.thread.iter().for_each(Thread::unpark);
         Ok(())
     }
 
-    /// Does all that is possible now. Returns when to call it again, unless the waker is woken.
-    fn step(&mut self, context: &mut Context<'_>) -> Option<Duration> {
-        let now = monotonic_time();
+    /// Makes one round of decisions. Returns when to call it again, unless the waker is woken.
+    fn step(&mut self) -> Option<Duration> {
+        let (now, waker) = (monotonic_time(), self.waker.clone()?);
+        let context = &mut Context::from_waker(&waker);
         if !self.waiters.is_empty() {
             self.asked_at = Some(now);
         }
@@ -254,23 +271,21 @@ impl Participant {
             self.is_paused = false;
             self.refused.clear();
         }
-        loop {
-            self.waiters.retain_mut(|waiter| waiter.poll_canceled(context).is_pending());
-            if let Err(error) = self.decide() {
+        self.waiters.retain_mut(|waiter| waiter.poll_canceled(context).is_pending());
+        self.timers.retain(|(at, timer)| now < *at && !timer.is_canceled());
+        if let Err(error) = self.decide() {
+            self.on_error(error);
+        }
+        let mut next_at = None;
+        while let Poll::Ready(Some(event)) = self.calls.0.poll_next_unpin(context) {
+            next_at = Some(now);
+            if let Ok(Err(error)) = event.map(|event| self.on_event(event)) {
                 self.on_error(error);
             }
-            let mut has_events = false;
-            while let Poll::Ready(Some(event)) = self.calls.0.poll_next_unpin(context) {
-                has_events = true;
-                if let Ok(Err(error)) = event.map(|event| self.on_event(event)) {
-                    self.on_error(error);
-                }
-            }
-            if !has_events {
-                let is_busy_at = self.asked_at.filter(|_| self.waiters.is_empty());
-                return is_busy_at.map(|at| at + PATIENCE).into_iter().chain(self.retry_at).min();
-            }
         }
+        let is_busy_at = self.asked_at.filter(|_| self.waiters.is_empty()).map(|at| at + PATIENCE);
+        let timers = self.timers.iter().map(|(at, _)| *at);
+        [next_at, is_busy_at, self.retry_at].into_iter().flatten().chain(timers).min()
     }
 
     fn on_event(&mut self, event: Event) -> Result<(), Error> {
@@ -341,9 +356,11 @@ impl Participant {
             return self.fail(error);
         }
         self.pause();
-        if !std::mem::replace(&mut self.has_logged_outage, true) {
-            let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
-            program_log::write(Level::Warn, "shared", text, Fields::default());
+        if !self.has_logged_outage
+            && is_temporary(&error)
+            && let Some(waiter) = self.waiters.pop_back()
+        {
+            self.has_logged_outage = waiter.send(Err(error)).is_ok();
         }
     }
 
@@ -427,7 +444,7 @@ impl Participant {
         let missing = share.size.saturating_sub(kept.len());
         // The calls run at the same time, so that their lock delays overlap.
         for number in Vec::from_iter(share.free.into_iter().filter(is_new).take(missing)) {
-            let lock = Lock::new(self.claimer.clone(), format!("{}/{number}", self.name).into());
+            let lock = Lock::new(self.client.clone(), format!("{}/{number}", self.name).into());
             let claims = claim(self.map.clone(), lock, number, self.count);
             let call = self.calls.start(claims.map(move |claims| Event::Claimed(number, claims)));
             self.claiming.insert(number, call);

@@ -15,8 +15,8 @@ use crate::shared::format::{ClaimId, MAX_CLAIMS, Text};
 use super::journal::Journal;
 use super::timers::{Timer, Timers};
 
-/// The delay after a member has stopped, in milliseconds. Its guards are lost before the stop, but
-/// other threads of its process must wake up from `lost`, and end their work.
+/// The delay after a member has announced its stop, in milliseconds. A member of an earlier release does so
+/// even while a guard exists.
 const STOP_DELAY_MS: u64 = 100;
 
 #[derive(Clone, Default, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,12 +2,13 @@
 
 use log::Level;
 
+use crate::client::extension::log_in_machine;
 use crate::shared::format::{ClaimId, End, Fate, Job, Revocation, Text};
 use crate::shared::legacy;
 use crate::shared::listing::{JobState, ListedJob, Structure, StructureKind};
 
 use super::claims::Claim;
-use super::journal::{page_of, report};
+use super::journal::page_of;
 use super::room::Use;
 use super::{Shared, queues};
 
@@ -37,7 +38,7 @@ impl Shared {
                 "job {id} of the queue {queue:?} is set aside after attempt {attempts}. Its last \
                  error: {error:?}"
             );
-            report(Level::Warn, text);
+            log_in_machine(Level::Warn, text);
             return self.queues.put_aside(queue, job);
         }
         let delays_ms = claim.details.as_ref().map_or(&[][..], |details| &details.delays_ms);

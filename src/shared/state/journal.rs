@@ -2,13 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use std::{fmt, thread};
-
-use log::Level;
 
 use crate::Topic;
 use crate::shared::format::{Refusal, Text};
-use crate::threads::program_log::{self, Fields};
 
 /// Bytes that each key, counter and job counts in addition to its texts.
 const ITEM_BYTES: usize = 128;
@@ -44,11 +40,6 @@ pub(super) fn page_of<T>(
         bytes += cost(item);
         has_room
     })
-}
-
-/// Writes to the log of the node that runs this state machine.
-pub(super) fn report(level: Level, text: fmt::Arguments<'_>) {
-    program_log::write(level, program_log::node_of(&thread::current()), text, Fields::default());
 }
 
 /// The sizes of the large structures of one kind.

@@ -29,10 +29,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::inner_ticks;
-use crate::api::state_machine::ReadResult;
-use crate::api::state_machine::sealed::Internal;
-use crate::types::encoding::output::Output;
+use crate::client::Output;
+use crate::client::extension::{Internal, ReadResult};
 use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Topic, Watch};
 
 use self::claims::{Claim, Claims, Details, Resource, SavedClaim};
@@ -46,8 +44,8 @@ use self::queues::Queues;
 use self::revoked::{Block, Revoked};
 use self::room::Use;
 use self::timers::Timer;
-use super::format::{self, Action, Answer, ClaimId, Command, End, Holder, Query, Target, Text};
-use super::format::{Fate, HoldMode, MAX_CLAIMS, Refusal, Reply, Revocation, refusal};
+use super::format::{self, Action, Answer, ClaimId, Command, End, KeptBy, Query, Target, Text};
+use super::format::{EncodedReply, Fate, HoldMode, MAX_CLAIMS, Refusal, Revocation, refusal};
 use super::legacy::{self, Past};
 use super::listing::StructureKind;
 
@@ -75,6 +73,8 @@ pub struct Shared {
     /// Only for reads, so it is not saved. It is 0 until the first tick.
     last_tick_ms: u64,
     has_warned: bool,
+    /// Whether the next `take_changes` reports the tick and the size.
+    must_report: bool,
 }
 
 impl Shared {
@@ -117,7 +117,23 @@ impl Shared {
     /// Informs the node after a change.
     fn publish(&mut self) {
         self.warn_if_nearly_full();
-        inner_ticks::publish(self.next_tick(), self.bytes());
+        self.must_report = true;
+    }
+
+    fn next_tick_ms(&self) -> Option<u64> {
+        let Shared { maps, queues, claims, delays, .. } = self;
+        [maps.next_tick_ms(), queues.next_tick_ms(), claims.next_tick_ms(), delays.next_tick_ms()]
+            .into_iter()
+            .chain([self.revoked.next_tick_ms(), self.origin.next_tick_ms()])
+            .flatten()
+            .min()
+    }
+
+    /// A node takes the changes before each query, so a wrapper has hidden those that are left.
+    fn check_wrapper(&self) -> Result<(), BoxError> {
+        const TEXT: &str = "the state machine does not forward `take_changes` to `Shared`, so no watch or \
+                            lease would end. Forward it, or use `Shared::with`";
+        if self.journal.changes.is_empty() { Ok(()) } else { Err(TEXT.into()) }
     }
 
     /// Applies a command at this feature level.
@@ -241,7 +257,7 @@ impl Shared {
         let (number, member, blocks) =
             (self.journal.next_number(), claim.member.clone(), block.is_some());
         let lease = self.claims.lease_ms(id).map(Timer::new);
-        self.revoked.insert(id, revoked::Entry { number, cause, member }, lease, block);
+        self.revoked.insert(id, revoked::RevokedClaim { number, cause, member }, lease, block);
         self.journal.changes.push(revoked::topic(id.1));
         blocks
     }
@@ -264,13 +280,13 @@ impl Shared {
         Ok(*self.sessions.entry(member).or_insert_with(|| self.journal.next_number()))
     }
 
-    fn check_claim(&self, holder: &Holder) -> Result<(), Refusal> {
+    fn check_claim(&self, holder: &KeptBy) -> Result<(), Refusal> {
         if self.claims.len() + self.revoked.len() >= MAX_CLAIMS {
             let text = format!("there are already {MAX_CLAIMS} owners, waiters and held keys");
             return Err(refuse(refusal::LIMIT, text));
         }
         match holder {
-            Holder::Member { name, session } if self.sessions.get(name) != Some(session) => {
+            KeptBy::Member { name, session } if self.sessions.get(name) != Some(session) => {
                 Err(refuse(refusal::OLD_SESSION, ""))
             }
             _ => Ok(()),
@@ -282,7 +298,7 @@ impl Shared {
         &mut self,
         id: ClaimId,
         target: Target,
-        holder: Holder,
+        holder: KeptBy,
         (label, mut details): (Option<Text>, Option<Details>),
     ) -> Result<(), Refusal> {
         let claim = match target {
@@ -293,7 +309,7 @@ impl Shared {
                 }
                 let claim = Claim { value, ..Claim::new(StructureKind::Lock, name) };
                 self.check_room(claim.cost(), 0, Use::Claim)?;
-                if let Holder::Lease { ttl_ms } = holder {
+                if let KeptBy::Lease { ttl_ms } = holder {
                     self.on_limit(ttl_ms);
                 }
                 claim
@@ -323,8 +339,8 @@ impl Shared {
             }
         };
         let (member, lease) = match holder {
-            Holder::Member { name, .. } => (Some(name), None),
-            Holder::Lease { ttl_ms } => (None, Some(Timer::new(ttl_ms))),
+            KeptBy::Member { name, .. } => (Some(name), None),
+            KeptBy::Lease { ttl_ms } => (None, Some(Timer::new(ttl_ms))),
         };
         let claim = Claim { member, label, details, ticket: self.journal.next_number(), ..claim };
         let resource = claim.resource();
@@ -412,21 +428,23 @@ impl Extension for Shared {
 
 impl Replicated for Shared {
     type Command = Command;
-    type Reply = Reply;
+    type Reply = EncodedReply;
 
-    fn apply(&mut self, command: Command, entry: &Entry) -> Result<Reply, Fatal> {
+    fn apply(&mut self, command: Command, entry: &Entry) -> Result<EncodedReply, Fatal> {
         let old_format = command.old_format;
         self.enter_cluster(entry.cluster_created_us());
         let result = self.execute(command, entry.feature_level());
         self.publish();
-        Ok(Reply::new(result, old_format))
+        Ok(EncodedReply::new(result, old_format))
     }
 
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
+        self.check_wrapper()?;
         Ok(json!(self.read_json(query, true)?.ok().as_slice()))
     }
 
     fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.check_wrapper()?;
         Ok(self.read_json(query, false)?.map_or_else(Watch::Wait, |it| Watch::Answer(json!([it]))))
     }
 
@@ -445,6 +463,10 @@ impl Replicated for Shared {
     }
 
     fn take_changes(&mut self) -> Vec<Topic> {
+        if std::mem::take(&mut self.must_report) {
+            let report = Topic::report(self.next_tick_ms(), self.bytes());
+            self.journal.changes.extend(report);
+        }
         std::mem::take(&mut self.journal.changes)
     }
 
@@ -466,13 +488,7 @@ impl Replicated for Shared {
     }
 
     fn next_tick(&self) -> Option<Duration> {
-        let Shared { maps, queues, claims, delays, .. } = self;
-        [maps.next_tick_ms(), queues.next_tick_ms(), claims.next_tick_ms(), delays.next_tick_ms()]
-            .into_iter()
-            .chain([self.revoked.next_tick_ms(), self.origin.next_tick_ms()])
-            .flatten()
-            .min()
-            .map(Duration::from_millis)
+        self.next_tick_ms().map(Duration::from_millis)
     }
 
     fn on_tick(&mut self, time: Duration, _: u64) {

@@ -19,7 +19,7 @@ use super::timers::{Timer, Timers};
 const MAX_ANSWERED: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct RevokedClaim {
     /// The revision at which it was added.
     pub number: u64,
     pub cause: Revocation,
@@ -36,12 +36,12 @@ pub struct Block {
     pub delay_ms: u64,
 }
 
-pub type SavedRevoked = Vec<(ClaimId, Entry, Option<Timer>, Option<Block>)>;
+pub type SavedRevoked = Vec<(ClaimId, RevokedClaim, Option<Timer>, Option<Block>)>;
 
 #[derive(Clone, Default)]
 pub(super) struct Revoked {
     /// By the client and the clock of their ids.
-    by_client: BTreeMap<(u64, u64), Entry>,
+    by_client: BTreeMap<(u64, u64), RevokedClaim>,
     leases: Timers<ClaimId>,
     blocks: BTreeMap<ClaimId, Block>,
 }
@@ -81,7 +81,7 @@ impl Revoked {
     pub fn insert(
         &mut self,
         id: ClaimId,
-        entry: Entry,
+        entry: RevokedClaim,
         lease: Option<Timer>,
         block: Option<Block>,
     ) {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use log::Level;
 
+use crate::client::extension::log_in_machine;
 use crate::shared::format::{MAX_STATE_BYTES, Refusal, Text, refusal};
 
 use super::Shared;
-use super::journal::{refuse, report};
+use super::journal::refuse;
 
 /// Bytes that each map and each queue counts for its own tables. Part of the format.
 const STRUCTURE_BYTES: usize = 1280;
@@ -83,7 +84,7 @@ impl Shared {
         let (percent, (from, until)) = (self.bytes() / (MAX_STATE_BYTES / 100), WARNING_PERCENT);
         if percent >= from && !self.has_warned {
             let (mebibytes, largest) = (MAX_STATE_BYTES >> 20, self.describe_largest());
-            report(
+            log_in_machine(
                 Level::Warn,
                 format_args!(
                     "the shared structures use {percent} % of their {mebibytes} MiB, after which writes \
@@ -92,7 +93,7 @@ impl Shared {
             );
         }
         if percent < until && self.has_warned {
-            report(
+            log_in_machine(
                 Level::Warn,
                 format_args!("the shared structures have room again: they use {percent} %"),
             );

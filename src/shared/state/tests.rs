@@ -6,11 +6,11 @@ use super::maps::Keys;
 use super::*;
 use crate::Restorable;
 use crate::shared::format::{
-    Change, Effect, HeldClaim, LEVEL, MAX_STATE_BYTES, MAX_VALUE_BYTES, Page,
+    Change, ClaimCondition, Effect, LEVEL, MAX_STATE_BYTES, MAX_VALUE_BYTES, Page,
 };
 use crate::shared::legacy::OldFormat;
 
-const LEASE: Holder = Holder::Lease { ttl_ms: 50 };
+const LEASE: KeptBy = KeptBy::Lease { ttl_ms: 50 };
 
 type Reply = Result<Value, Refusal>;
 
@@ -23,7 +23,7 @@ fn write(state: &mut Shared, key: &str, value: Option<String>, ttl_ms: Option<u6
     run(state, Action::Write { map, key, value, expected: None, ttl_ms })
 }
 
-fn claim(state: &mut Shared, number: u64, is_lock: bool, holder: Holder) -> Reply {
+fn claim(state: &mut Shared, number: u64, is_lock: bool, holder: KeptBy) -> Reply {
     let target = match is_lock {
         true => Target::Lock { name: "a".into(), may_wait: true, value: None, at_least_ms: 0 },
         false => Target::Job { queue: "a".into(), max_attempts: None, delays_ms: Vec::new() },
@@ -316,7 +316,7 @@ fn a_late_claim_of_a_failed_member_is_refused() {
     let mut state = Shared::default();
     let join = |state: &mut Shared, name: &str| {
         let session = run(state, Action::Join { member: name.into(), delay_ms: None }).unwrap();
-        Holder::Member { name: name.into(), session: session.as_u64().unwrap() }
+        KeptBy::Member { name: name.into(), session: session.as_u64().unwrap() }
     };
     let (a, b) = (join(&mut state, "a"), join(&mut state, "b"));
     for (number, holder) in [(1, &a), (2, &a), (3, &b)] {
@@ -334,7 +334,7 @@ fn a_late_claim_of_a_failed_member_is_refused() {
 fn join_and_claim(state: &mut Shared, member: &str, number: u64) {
     let session = run(state, Action::Join { member: member.into(), delay_ms: Some(900) });
     let holder =
-        Holder::Member { name: member.into(), session: session.unwrap().as_u64().unwrap() };
+        KeptBy::Member { name: member.into(), session: session.unwrap().as_u64().unwrap() };
     claim(state, number, true, holder).unwrap();
 }
 
@@ -407,7 +407,7 @@ fn a_full_state_can_still_shrink() {
     write(&mut state, "key", Some("1".into()), None).unwrap();
     claim(&mut state, 0, false, LEASE).unwrap();
     let mut finish_and_push = |job: &str| {
-        let claims = vec![HeldClaim { id: (0, 0), is_done: true }; 2];
+        let claims = vec![ClaimCondition { id: (0, 0), is_done: true }; 2];
         let effects = vec![Effect::Push { queue: "a".into(), job: job.into(), delay_ms: 0 }];
         run(&mut state, Action::transaction(claims, effects))
     };
@@ -438,7 +438,7 @@ fn a_full_state_names_its_largest_structures_and_keeps_room_for_claims() {
             .unwrap();
     }
     let add = vec![Effect::Add { counter: "rounds".into(), amount: 1 }];
-    run(&mut state, Action::transaction(vec![HeldClaim { id: (0, 1), is_done: false }], add))
+    run(&mut state, Action::transaction(vec![ClaimCondition { id: (0, 1), is_done: false }], add))
         .unwrap();
     assert!(write(&mut state, "other", Some("1".into()), None).is_err());
     run(&mut state, Action::Cancel { queue: "mail".into(), id: None }).unwrap();
@@ -476,8 +476,8 @@ fn step(
     let (key, value) = (Text::from((a % 3).to_string()), Text::from(b.to_string()));
     let session = state.sessions.get(&name).copied().unwrap_or(0);
     let holder = match b {
-        0 | 1 => Holder::Lease { ttl_ms: 9 },
-        _ => Holder::Member { name: name.clone(), session },
+        0 | 1 => KeptBy::Lease { ttl_ms: 9 },
+        _ => KeptBy::Member { name: name.clone(), session },
     };
     let claim = |target| {
         let label = (kind > 10).then(|| key.clone());
@@ -535,7 +535,7 @@ fn step(
         22 => Action::RemovePrefix { map: name, prefix: if b > 1 { key } else { "".into() } },
         23 => Action::Expire { map: name, key, ttl_ms: b * 9 },
         _ => {
-            let claims = Vec::from_iter((b > 1).then_some(HeldClaim { id, is_done: true }));
+            let claims = Vec::from_iter((b > 1).then_some(ClaimCondition { id, is_done: true }));
             let effects = vec![
                 Effect::Push { queue: name.clone(), job: value, delay_ms: b * 9 },
                 Effect::Remove { map: name, key },

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::shared::format::{Effect, End, ExpectedVersion, HeldClaim, Outcome, Refusal, Text};
+use crate::shared::format::{ClaimCondition, Effect, End, ExpectedVersion, Outcome, Refusal, Text};
 
 use super::claims::Claim;
 use super::room::Use;
@@ -11,12 +11,12 @@ use super::{Shared, counters, maps, queues};
 impl Shared {
     pub(super) fn transact(
         &mut self,
-        claims: &[HeldClaim],
+        claims: &[ClaimCondition],
         (versions, empty): (&[ExpectedVersion], &[(Text, Text)]),
         effects: Vec<Effect>,
     ) -> Result<Outcome, Refusal> {
         // A caller repeats a conflict, so it must learn of a lost claim first.
-        let is_lost = |it: &HeldClaim| {
+        let is_lost = |it: &ClaimCondition| {
             self.claims.get(it.id).is_none_or(|it| it.token.is_none() || it.has_ended())
         };
         if let Some(index) = claims.iter().position(is_lost) {
@@ -84,7 +84,7 @@ impl Shared {
         self.check_room(added, removed, purpose)
     }
 
-    fn purpose_of(&self, claims: &[HeldClaim], effects: &[Effect]) -> Use {
+    fn purpose_of(&self, claims: &[ClaimCondition], effects: &[Effect]) -> Use {
         let is_for_held_key = |effect: &Effect| match effect {
             Effect::Put { map, key, .. } => self.use_of_key(map, key) == Use::Claim,
             _ => false,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::shared::Shared;
-use crate::shared::claimant::Request;
 use crate::shared::format::Action;
+use crate::shared::protocol::Request;
 use crate::{Liveness, Replicated, Watch};
 
 use super::machine::Machine;

@@ -1,4 +1,4 @@
-//! The process of a member or a remote client. It drives the real `Claimant`, as the keeper does.
+//! The process of a member or a remote client. It drives the real `ClaimProtocol`, as the driver does.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,11 +13,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, from_value};
 
 use crate::RequestError;
-use crate::shared::claimant::{Claimant, Facts, Limits, Request, RequestId, Standing};
-use crate::shared::claimant::{Task, Terms, WaitId, Watchdog};
 use crate::shared::error::{Error, Loss};
-use crate::shared::format::{Action, ClaimId, ClaimState, Effect, End, ExpectedVersion, HeldClaim};
+use crate::shared::format::{
+    Action, ClaimCondition, ClaimId, ClaimState, Effect, End, ExpectedVersion,
+};
 use crate::shared::format::{Outcome, Query, Refusal, Target, Text, refusal, to_output};
+use crate::shared::protocol::{ClaimProtocol, Facts, Limits, Request, RequestId, Standing};
+use crate::shared::protocol::{Task, Terms, WaitId, Watchdog};
 
 use super::World;
 use super::cluster::{Cluster, Mailbox};
@@ -52,14 +54,14 @@ pub struct Process {
     troubled_at: Cell<u64>,
     last_command_arrives_at: Cell<u64>,
     threads: RefCell<Vec<Thread>>,
-    claimant: RefCell<Claimant>,
-    /// The requests of the claimant, with their deadlines.
+    protocol: RefCell<ClaimProtocol>,
+    /// The requests of the protocol, with their deadlines.
     requests: RefCell<BTreeMap<RequestId, (Request, Mailbox, u64)>>,
     /// The claims that the program holds: when each has started, and its lock.
     held: RefCell<BTreeMap<ClaimId, (u64, Option<Text>)>>,
 }
 
-/// The threads, the faults and the connection.
+/// The threads, the faults and the requester.
 impl Process {
     pub fn new(
         world: &Rc<World>,
@@ -83,7 +85,7 @@ impl Process {
             troubled_at: Cell::new(0),
             last_command_arrives_at: Cell::new(0),
             threads: RefCell::default(),
-            claimant: Claimant::new(boot_id, member).into(),
+            protocol: ClaimProtocol::new(boot_id, member).into(),
             requests: RefCell::default(),
             held: RefCell::default(),
         })
@@ -93,7 +95,7 @@ impl Process {
         self.threads.borrow_mut().push(Box::pin(thread));
     }
 
-    /// Drops all guards and waits. The keeper continues.
+    /// Drops all guards and waits. The driver continues.
     pub fn end_program(&self) {
         self.threads.take();
     }
@@ -110,7 +112,7 @@ impl Process {
     }
 
     pub fn is_idle(&self) -> bool {
-        self.claimant.borrow().is_idle()
+        self.protocol.borrow().is_idle()
     }
 
     pub fn step(&self) {
@@ -184,21 +186,21 @@ impl Process {
                 self.update_status();
             }
             self.requests.borrow_mut().remove(&id);
-            self.call(|claimant, facts| claimant.on_reply(id, reply, facts));
+            self.call(|protocol, facts| protocol.on_reply(id, reply, facts));
         }
-        for round in (0..).take_while(|_| self.claimant.borrow().deadline() <= ms(now)) {
-            assert!(round < 2, "the keeper would not sleep");
-            self.call(Claimant::on_time);
+        for round in (0..).take_while(|_| self.protocol.borrow().deadline() <= ms(now)) {
+            assert!(round < 2, "the driver would not sleep");
+            self.call(ClaimProtocol::on_time);
         }
     }
 
-    fn call<T>(&self, function: impl FnOnce(&mut Claimant, &Facts) -> T) -> T {
+    fn call<T>(&self, function: impl FnOnce(&mut ClaimProtocol, &Facts) -> T) -> T {
         let (now, standing) = (self.world.now.get(), self.standing.get());
         let facts = Facts { now: ms(now), unix_us: now * 1000, standing, cluster_changes: 0 };
-        let result = function(&mut self.claimant.borrow_mut(), &facts);
+        let result = function(&mut self.protocol.borrow_mut(), &facts);
         // A check can ask a suspended process, which sends its requests later.
         let is_running = now >= self.suspended_until.get();
-        let tasks = if is_running { self.claimant.borrow_mut().take_tasks() } else { Vec::new() };
+        let tasks = if is_running { self.protocol.borrow_mut().take_tasks() } else { Vec::new() };
         for task in tasks {
             match task {
                 Task::Send { id, request, timeout, .. } => {
@@ -363,7 +365,7 @@ struct PendingWait<'a>(&'a Process, WaitId);
 
 impl Drop for PendingWait<'_> {
     fn drop(&mut self) {
-        self.0.call(|claimant, facts| claimant.drop_wait(self.1, facts));
+        self.0.call(|protocol, facts| protocol.drop_wait(self.1, facts));
     }
 }
 
@@ -381,7 +383,8 @@ impl Guard {
         versions: Vec<ExpectedVersion>,
         effects: Vec<Effect>,
     ) -> Result<Outcome, Error> {
-        let (Guard { process, id, .. }, claims) = (self, vec![HeldClaim { id: self.id, is_done }]);
+        let (Guard { process, id, .. }, claims) =
+            (self, vec![ClaimCondition { id: self.id, is_done }]);
         if process.time_left(*id).is_err() {
             return Ok(Outcome::Lost { index: 0, cause: None });
         }
@@ -391,10 +394,10 @@ impl Guard {
             process.held.borrow_mut().remove(id);
         }
         let outcome = from_value(reply.await?).unwrap();
-        process.call(|claimant, facts| match outcome {
-            Outcome::Committed { .. } if is_done => claimant.on_gone(*id, facts),
+        process.call(|protocol, facts| match outcome {
+            Outcome::Committed { .. } if is_done => protocol.on_gone(*id, facts),
             Outcome::Lost { cause, .. } => {
-                claimant.on_lost(*id, cause.map_or(Loss::Outage, Loss::from), facts)
+                protocol.on_lost(*id, cause.map_or(Loss::Outage, Loss::from), facts)
             }
             _ => {}
         });
@@ -403,7 +406,7 @@ impl Guard {
 
     pub fn finish(self) {
         let _ = self.process.time_left(self.id);
-        let _ = self.process.call(|claimant, facts| claimant.finish(self.id, facts));
+        let _ = self.process.call(|protocol, facts| protocol.finish(self.id, facts));
     }
 
     pub async fn release(self, end: End) {
@@ -413,7 +416,7 @@ impl Guard {
         if let Ok(Some(command)) = process.call(|it, facts| it.release(*id, end, facts))
             && process.command(command).await.is_ok()
         {
-            process.call(|claimant, facts| claimant.on_gone(*id, facts));
+            process.call(|protocol, facts| protocol.on_gone(*id, facts));
         }
     }
 }
@@ -421,6 +424,6 @@ impl Guard {
 impl Drop for Guard {
     fn drop(&mut self) {
         self.process.held.borrow_mut().remove(&self.id);
-        self.process.call(|claimant, facts| claimant.drop_claim(self.id, End::NotDone, facts));
+        self.process.call(|protocol, facts| protocol.drop_claim(self.id, End::NotDone, facts));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::EngineConfig;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::SECOND;

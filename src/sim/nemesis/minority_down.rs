@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::sim::checker::{Property, broken};
 
 use super::super::harness::{MILLISECOND as MS, SECOND};

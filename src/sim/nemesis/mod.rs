@@ -10,7 +10,7 @@ mod upgrades;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::sim::checker::{Property, PropertyViolation};
 
 use super::clock::TRUE_RATE;

@@ -53,7 +53,8 @@ impl SimWorld {
         // The snapshots of the caller's state machine may differ between equal states.
         let is_compared = last.0 == 0 && matches!(self.scenario.load, Load::Cells);
         let initial_state = machine.as_deref().filter(|_| is_compared).and_then(initial_digest);
-        let mut rsm = ReplicatedState::with_limits(name, instance, machine, Vec::new(), &limits);
+        let mut rsm =
+            ReplicatedState::new(name, instance, machine, Vec::new()).with_limits(&limits);
         match self.disks[&node_id].is_foreign_state(&saved, rsm.machine.contains()) {
             Ok(true) => rsm.machine.mark_foreign(),
             Ok(false) => {}

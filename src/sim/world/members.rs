@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::api::status::Role;
 use crate::cluster::Cluster;
 use crate::sim::checker::DiskImage;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::remote::call::{Call, Lane};
 use crate::remote::client::{ClientConfig, RemoteClient, Target};
 use crate::sim::checker::{Property, broken};

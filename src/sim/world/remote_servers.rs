@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::api::client::RequestResult;
 use crate::api::config::RemoteAccess;
+use crate::api::reply::RequestResult;
 use crate::remote::link::LinkSettings;
 use crate::remote::server::{Server, ServerConfig};
 use crate::transport::path::DatagramLimits;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use crate::api::client::{RawReply, Request, RequestResult};
+use crate::api::reply::{RawReply, RequestResult};
+use crate::api::request::Request;
 use crate::api::status::Role;
 
 use super::super::clients::OpenRequest;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceRecord};
 use crate::cluster::peers::PeerConfig;
 use crate::cluster::{Cluster, CommandDecoder};

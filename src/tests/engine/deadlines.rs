@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::api::client::{RawReply, Request, RequestKind, StateQuery, StateReader};
 use crate::api::error::RequestError;
+use crate::api::reply::RawReply;
+use crate::api::request::{Request, RequestKind, StateQuery, StateReader};
 use crate::api::state_machine::StateMachine;
 use crate::cluster::wire::outbox::ReadState;
 use crate::engine::testing::{PendingRequests, TimeoutCauses};

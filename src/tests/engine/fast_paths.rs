@@ -1,7 +1,7 @@
 //! Appends grow if many commands are pending, and the path is fast.
 
 use super::cluster::TestCluster;
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::raft::entries::MESSAGE_BYTES;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::cluster::{FaultyNetwork, TestCluster};
-use crate::api::client::{Request, RequestKind};
 use crate::api::error::RequestError;
+use crate::api::request::{Request, RequestKind};
 use crate::raft::log::Log;
 use crate::sim::checker::ClusterHistory;
 use crate::sim::harness::SECOND;

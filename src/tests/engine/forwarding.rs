@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::cluster::TestCluster;
-use crate::api::client::Request;
 use crate::api::error::RequestError;
+use crate::api::request::Request;
 use crate::engine::testing::PendingRequests;
 use crate::rsm::SessionOutcome;
 use crate::sim::harness::{MILLISECOND, SECOND};

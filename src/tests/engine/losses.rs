@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::cluster::TestCluster;
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::cluster::wire::outbox::ReadState;
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::types::ids::Index;

@@ -28,8 +28,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use serde_json::json;
 
-use crate::api::client::{Request, RequestResult};
 use crate::api::error::RequestError;
+use crate::api::reply::RequestResult;
+use crate::api::request::Request;
 use crate::cluster::Cluster;
 use crate::cluster::diagnostics::trace::TraceEvent;
 use crate::cluster::peers::PeerConfig;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use serde_json::json;
 
 use super::cluster::FaultyNetwork;
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::EngineConfig;
 use crate::sim::SimRng;
 use crate::sim::engine_cluster::{EngineCluster, Network};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::cluster::TestCluster;
-use crate::api::client::Request;
 use crate::api::error::RequestError;
+use crate::api::request::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
 
 /// Sends commands without waiting, and calls `disturb` after each one. Checks that all are applied

@@ -4,7 +4,7 @@
 use serde_json::json;
 
 use super::cluster::{FaultyNetwork, TestCluster};
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
 
 fn on_a_path_of(trip: u64) -> (TestCluster, usize) {

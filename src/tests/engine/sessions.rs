@@ -28,13 +28,8 @@ pub(super) fn with_limits(limits: &ReplyLimits, seed: u64) -> (TestCluster, Appl
             let value = serde_json::from_slice(entry.bytes()).expect("a number");
             applied_at.lock().entry(value).or_default().insert(entry.index);
         });
-        let rsm = ReplicatedState::with_limits(
-            "a",
-            engine.cluster().raft().me(),
-            None,
-            vec![hook],
-            limits,
-        );
+        let rsm = ReplicatedState::new("a", engine.cluster().raft().me(), None, vec![hook])
+            .with_limits(limits);
         *engine.applier_mut() = Applier::here(rsm);
     }
     (cluster, applied_at)
@@ -166,7 +161,7 @@ fn a_new_command_does_not_get_the_reply_to_one_that_has_ended() {
     requests.end_all(&RequestError::Stopped);
     assert_eq!(requests.next_timeout_at(), Time(u64::MAX));
     requests.add(1, Request::from("new"), now);
-    let reply = crate::api::client::RawReply::new(5, 1, None);
+    let reply = crate::api::reply::RawReply::new(5, 1, None);
     let unwanted =
         requests.on_outcome(SessionOutcome::Replied { session: Index(4), seq: 1, reply });
     assert!(unwanted.is_some());

@@ -1,7 +1,7 @@
 //! Much data crosses a slow path with a long queue. Replies then take seconds, but nothing is lost,
 //! so little should be sent twice.
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::EngineConfig;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};

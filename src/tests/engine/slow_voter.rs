@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::api::client::Request;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
+use crate::api::request::Request;
 use crate::api::state_machine::StateMachine;
 use crate::cluster::diagnostics::trace::{TraceEvent, TraceRecord};
 use crate::engine::{Applier, EngineConfig};

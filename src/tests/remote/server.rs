@@ -2,6 +2,7 @@
 
 use crate::api::config::RemoteAccess;
 use crate::types::keyring::Keyring;
+use crate::types::membership::address::NodeAddress;
 
 use super::*;
 
@@ -36,6 +37,63 @@ fn the_reads_of_a_silent_client_end_after_the_idle_time() {
     assert_eq!(world.nodes[0].requests().count(), 2);
     world.run(2 * SECOND);
     assert_eq!((world.nodes[0].requests().count(), world.nodes[0].values().len()), (1, 1));
+}
+
+/// Returns a world with one node, at which each of this number of clients has a watch.
+fn watched_by(clients: usize) -> (World, Vec<Waiter>) {
+    let mut world = World::new(1);
+    (1..clients).for_each(|_| _ = world.add_client());
+    let watch = |client| world.call(client, Call::Request(Request::watch(&())), None, HOUR);
+    let watches = Vec::from_iter((0..clients).map(watch));
+    world.run(100 * MS);
+    assert_eq!(world.nodes[0].requests().count(), clients);
+    (world, watches)
+}
+
+#[test]
+fn clients_that_return_after_an_outage_replace_their_sessions() {
+    let (mut world, _watches) = watched_by(600);
+    world.cut_off([0], true);
+    world.run(2 * SECOND);
+    world.cut_off([0], false);
+    world.run(300 * MS);
+    let connected = |it: &&RemoteClient<_>| it.problem(Time(world.now)).contains("in time");
+    assert_eq!(world.clients.iter().filter(connected).count(), 600);
+    let node = &world.nodes[0];
+    assert_eq!((node.server.session_count(), node.requests().count()), (600, 600));
+}
+
+#[test]
+fn a_second_connection_does_not_replace_one_that_has_calls() {
+    let mut world = World::new(1);
+    world.resolved = vec![node_address(0)];
+    let _command = world.request(1, HOUR);
+    world.run(2 * SECOND);
+    let alias = ("alias".into(), NodeAddress::Host("host".into(), 1));
+    let status = Rc::new(0);
+    world.clients[0].call(status.clone(), Call::Status, Some(alias), HOUR, Time(world.now));
+    world.run(SECOND);
+    assert_eq!((world.nodes[0].server.session_count(), world.nodes[0].values().len()), (2, 1));
+}
+
+#[test]
+fn a_full_node_refuses_a_new_client_at_once_until_another_one_is_silent() {
+    let (mut world, _watches) = watched_by(1_024);
+    let extra = world.add_client();
+    let refused = world.call(extra, Call::Request(1.into()), None, HOUR);
+    world.run(200 * MS);
+    world.assert_outcome(&refused, "node0 has too many clients (the limit is 1024)");
+    let warning = world.nodes[0].server.warning.take().expect("a warning");
+    assert!(warning.contains("refused the remote client at 127.0.0.1:1025"), "{warning}");
+    world.run(600 * MS);
+    assert_eq!(world.nodes[0].server.warning, None, "the second refusal is logged, too");
+    // All clients crash. A new one sends nothing before its first call.
+    world.clients.clear();
+    (0..=extra).for_each(|_| _ = world.add_client());
+    world.run(3 * SECOND);
+    let _accepted = world.call(extra, Call::Request(2.into()), None, HOUR);
+    world.run(100 * MS);
+    assert_eq!(world.nodes[0].values(), ["2"]);
 }
 
 #[test]

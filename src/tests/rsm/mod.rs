@@ -7,6 +7,7 @@ mod reference_model;
 mod sessions;
 mod snapshot;
 mod snapshot_format;
+mod watches;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,9 +15,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::api::client::RawReply;
 use crate::api::entry::Entry;
 use crate::api::error::{BoxError, RequestError};
+use crate::api::reply::RawReply;
 use crate::api::state_machine::StateMachine;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplicatedState, ReplyLimits, SessionOutcome};
@@ -129,7 +130,7 @@ pub(super) fn at_level_3(
     machine: Box<dyn StateMachine>,
     limits: &ReplyLimits,
 ) -> ReplicatedState {
-    let mut rsm = ReplicatedState::with_limits("node0", own, Some(machine), Vec::new(), limits);
+    let mut rsm = ReplicatedState::new("node0", own, Some(machine), Vec::new()).with_limits(limits);
     rsm.set_feature_level(3);
     rsm
 }

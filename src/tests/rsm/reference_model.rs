@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::api::client::RawReply;
+use crate::api::reply::RawReply;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplyLimits, SessionOutcome};
 use crate::types::encoding::output::Output;

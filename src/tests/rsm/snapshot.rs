@@ -8,9 +8,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::api::client::RawReply;
 use crate::api::entry::Entry;
 use crate::api::error::BoxError;
+use crate::api::reply::RawReply;
 use crate::api::state_machine::StateMachine;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplicatedState, ReplyLimits, SessionOutcome};

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::api::client::{RawReply, StateQuery};
 use crate::api::error::RequestError;
+use crate::api::reply::RawReply;
+use crate::api::request::StateQuery;
 use crate::cluster::detector::FailureDetector;
 use crate::cluster::wire::message::Message;
 use crate::engine::EngineOutput;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::raft::log::Log;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::SESSION_SPAN;

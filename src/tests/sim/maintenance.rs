@@ -19,8 +19,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::client::Request;
 use crate::api::error::RequestError;
+use crate::api::request::Request;
 use crate::cluster::BacklogLimit;
 use crate::engine::EngineConfig;
 use crate::rsm::SESSION_SPAN;

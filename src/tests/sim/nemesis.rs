@@ -1,6 +1,6 @@
 //! Tests of the checks that the nemesis runs after the faults have ended.
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::sim::Faults;
 use crate::sim::Simulation;
 use crate::sim::harness::SECOND;

@@ -10,11 +10,15 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use smallvec::SmallVec;
 
+use crate::types::limit::Limit;
+
 use super::json;
 use super::shape::{Ordered, inspect};
 
 /// Freeing a buffer of at least this length usually needs a system call.
 pub(crate) const LARGE_BUFFER_BYTES: usize = 1 << 20;
+/// Minimum length of an answer that watches share, in bytes.
+const MIN_SHARED_BYTES: Limit<usize> = Limit::new(4 << 10, 1..=8);
 
 /// The result of a command or a query.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,18 +34,26 @@ pub enum Output {
     Error(String),
 }
 
-/// JSON text that a `Value` can represent. Short texts need no allocation.
+/// JSON text that a `Value` can represent.
 #[derive(Clone, Debug, PartialEq)]
-pub struct JsonText(SmallVec<[u8; 16]>);
+pub enum JsonText {
+    /// Short texts need no allocation.
+    Owned(SmallVec<[u8; 16]>),
+    /// Clones need no copy.
+    Shared(Bytes),
+}
 
 impl JsonText {
     pub(crate) fn as_bytes(&self) -> &[u8] {
-        &self.0
+        match self {
+            JsonText::Owned(text) => text,
+            JsonText::Shared(text) => text,
+        }
     }
 
     /// Fails only if an incorrect `Serialize` has written invalid JSON.
     fn to_value(&self) -> serde_json::Result<Value> {
-        serde_json::from_slice(&self.0)
+        serde_json::from_slice(self.as_bytes())
     }
 }
 
@@ -61,7 +73,7 @@ impl Output {
 
     /// Also returns whether the JSON may contain `null`.
     fn encode<T: Serialize>(reply: &T) -> serde_json::Result<(Output, bool)> {
-        let text = |json: &[u8], has_null| (Output::Text(JsonText(json.into())), has_null);
+        let text = |json: &[u8], has_null| (Output::Text(JsonText::Owned(json.into())), has_null);
         if let Ok(encoded) = json::encode_like_value(reply, text) {
             return Ok(encoded);
         }
@@ -77,10 +89,25 @@ impl Output {
     /// Converts stored JSON. Returns `None` if it cannot be decoded.
     pub(crate) fn from_stored(text: &[u8]) -> Option<Output> {
         match json::check_json(text) {
-            Ok(()) => Some(Output::Text(JsonText(SmallVec::from_slice(text)))),
+            Ok(()) => Some(Output::Text(JsonText::Owned(SmallVec::from_slice(text)))),
             // The check also refuses reserved strings, which are allowed in results.
             Err(_) => serde_json::from_slice(text).ok().map(Output::Json),
         }
+    }
+
+    /// Replaces a `Value` with text that its clones share, unless a client could not decode this text.
+    pub(crate) fn into_shared(self) -> Output {
+        let Output::Json(value) = &self else { return self };
+        let Ok(text) = json::to_vec(value) else { return self };
+        Output::Text(JsonText::Shared(text.into_boxed_slice().into()))
+    }
+
+    /// Returns the buffer that the clones of this result share, if it is long.
+    pub(crate) fn long_buffer(&mut self) -> Option<&mut Bytes> {
+        let (Output::Bytes(buffer) | Output::Text(JsonText::Shared(buffer))) = self else {
+            return None;
+        };
+        (buffer.len() >= MIN_SHARED_BYTES.get()).then_some(buffer)
     }
 
     /// Decodes the reply that `from_reply` has encoded.
@@ -89,9 +116,8 @@ impl Output {
             Output::Json(value) => json::parse_value(value),
             // Some types can only be parsed from a `Value`, for example if they borrow a string
             // with escapes.
-            Output::Text(text) => {
-                serde_json::from_slice(&text.0).or_else(|_| T::deserialize(&text.to_value()?))
-            }
+            Output::Text(text) => serde_json::from_slice(text.as_bytes())
+                .or_else(|_| T::deserialize(&text.to_value()?)),
             Output::Bytes(text) => serde_json::from_slice(text),
             Output::Error(reason) => Err(serde::de::Error::custom(reason)),
         }
@@ -124,7 +150,7 @@ impl Output {
         let buffer_bytes = match self {
             Output::Json(Value::String(text)) | Output::Error(text) => text.len(),
             Output::Json(value) => return value.is_array() || value.is_object(),
-            Output::Text(text) => text.0.len(),
+            Output::Text(text) => text.as_bytes().len(),
             Output::Bytes(bytes) => bytes.len(),
         };
         buffer_bytes >= LARGE_BUFFER_BYTES
@@ -181,7 +207,7 @@ mod tests {
 
     #[test]
     fn invalid_text_is_an_error_even_if_the_reply_is_optional() {
-        let invalid = Output::Text(JsonText(SmallVec::from_slice(br#"{"key"}"#)));
+        let invalid = Output::Text(JsonText::Owned(SmallVec::from_slice(br#"{"key"}"#)));
         assert!(invalid.parse::<Option<Value>>().is_err());
         assert!(invalid.into_value()["error"].is_string());
     }

@@ -30,8 +30,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::api::client::{RawReply, RequestResult};
 use crate::api::error::RequestError;
+use crate::api::reply::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
 use crate::raft::entries::MESSAGE_BYTES;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::api::client::{StateQuery, StateReader};
+use crate::api::request::{StateQuery, StateReader};
 use crate::types::ids::{Index, Time};
 
 use super::ApplyingQuery;

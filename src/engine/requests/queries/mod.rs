@@ -24,7 +24,7 @@ mod conditions;
 
 use std::collections::VecDeque;
 
-use crate::api::client::StateQuery;
+use crate::api::request::StateQuery;
 use crate::cluster::Cluster;
 use crate::cluster::wire::outbox::ReadState;
 use crate::types::ids::{Index, Time};

@@ -75,11 +75,11 @@ struct RequestId {
     id: Bytes,
     /// The number of its client entry, from 1.
     client_entry: u64,
-    reply: Reply,
+    reply: OldReply,
 }
 
 #[derive(Clone, Copy)]
-struct Reply {
+struct OldReply {
     index: u64,
     term: u64,
     value: u64,
@@ -200,9 +200,9 @@ fn take_id(reader: &mut Reader<'_>) -> Result<RequestId, DecodeError> {
 }
 
 /// Returns `None` for a free slot.
-fn take_reply(reader: &mut Reader<'_>) -> Result<Option<Reply>, DecodeError> {
+fn take_reply(reader: &mut Reader<'_>) -> Result<Option<OldReply>, DecodeError> {
     let index @ 1.. = reader.varint()? else { return Ok(None) };
-    Ok(Some(Reply { index, term: reader.varint()?, value: reader.varint()? }))
+    Ok(Some(OldReply { index, term: reader.varint()?, value: reader.varint()? }))
 }
 
 /// Whether a current node applies the same commands of a log as the first release did.

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::cluster::diagnostics::trace::TraceRecord;
 use crate::engine::EngineConfig;
 use crate::sim::SimRng;

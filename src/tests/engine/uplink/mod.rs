@@ -6,7 +6,7 @@ mod tcp_stream;
 
 use std::collections::VecDeque;
 
-use crate::api::client::Request;
+use crate::api::request::Request;
 use crate::engine::EngineConfig;
 use crate::sim::bottleneck::Bottleneck;
 use crate::sim::engine_cluster::{EngineCluster, Network};
