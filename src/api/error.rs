@@ -170,7 +170,7 @@ impl From<Infallible> for Error {
 pub enum RequestError {
     /// The node was not started. The request was not sent.
     NotStarted,
-    /// The node was stopped. The request was not committed.
+    /// The node was stopped, or the remote client was closed. The request was not committed.
     Stopped,
     /// The node has failed, and was not restarted yet. The request was not committed.
     #[non_exhaustive]
@@ -285,7 +285,9 @@ impl fmt::Display for RequestError {
             Self::NotStarted => f.write_str(
                 "the node was not started, and the request was not sent: call start first",
             ),
-            Self::Stopped => f.write_str("the node was stopped, and the request was not committed"),
+            Self::Stopped => f.write_str(
+                "the node was stopped or the client was closed, and the request was not committed",
+            ),
             Self::Failed { reason } => {
                 write!(f, "the node has failed, and the request was not committed: {reason}")
             }
@@ -299,8 +301,8 @@ impl fmt::Display for RequestError {
             ),
             Self::Busy { limit } => write!(
                 f,
-                "too many requests are pending at this node (limit: {limit}), and the request was \
-                 not sent; try again later"
+                "too many requests are pending at this node or client (limit: {limit}), and the request \
+                 was not sent; try again later"
             ),
             Self::TooLarge { bytes, limit } => write!(
                 f,

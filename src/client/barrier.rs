@@ -19,15 +19,22 @@ pub(crate) struct Barriers {
     /// Each barrier with its deadline, by the generation that it ends.
     waiting: BTreeMap<NonZeroU64, (Responder, Time)>,
     deadlines: BTreeSet<(Time, NonZeroU64)>,
+    /// The number of barriers at which those are removed for which nobody waits.
+    cleanup_len: usize,
 }
 
 impl Barriers {
     pub(crate) fn new() -> Barriers {
         let (commands, waiting, deadlines) = Default::default();
-        Barriers { generation: NonZeroU64::MIN, commands, waiting, deadlines }
+        Barriers { generation: NonZeroU64::MIN, commands, waiting, deadlines, cleanup_len: 0 }
     }
 
     pub(crate) fn add(&mut self, mut responder: Responder, timeout_us: Option<u64>, now: Time) {
+        if self.waiting.len() >= self.cleanup_len {
+            self.waiting.retain(|_, (responder, _)| !responder.is_abandoned());
+            self.deadlines.retain(|(_, generation)| self.waiting.contains_key(generation));
+            self.cleanup_len = 2 * self.waiting.len();
+        }
         let ends_at = timeout_us.map_or(Time(u64::MAX), |us| now.plus(us));
         responder.received_at = now;
         self.waiting.insert(self.generation, (responder, ends_at));
@@ -136,6 +143,16 @@ mod tests {
             first_barrier.try_reply().unwrap().and(second_barrier.try_reply().unwrap()).is_some()
         );
         assert_eq!(all.deadline(), Time(u64::MAX));
+    }
+
+    #[test]
+    fn barriers_for_which_nobody_waits_do_not_add_up() {
+        let all = &mut Barriers::new();
+        let (command, mut kept) = (command(all, Tracking::Claim), barrier(all, None));
+        (0..1_000).for_each(|_| drop(barrier(all, None)));
+        assert!(all.waiting.len() <= 2 && all.deadlines.len() <= 2, "{}", all.waiting.len());
+        end(all, command);
+        assert!(kept.try_reply().unwrap().is_some());
     }
 
     #[test]

@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(pending.try_reply(), Err(RequestError::Stopped));
         assert_eq!(
             format!("{pending:?}"),
-            "Pending { answer: Some(Err(the node was stopped, and the request was not committed)) }"
+            format!("Pending {{ answer: Some(Err({})) }}", RequestError::Stopped)
         );
     }
 

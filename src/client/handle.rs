@@ -46,6 +46,9 @@ pub(crate) trait Backend: Send + Sync {
         command: Option<NewCommand<'_>>,
     ) -> Result<Pending, RequestError>;
 
+    /// See `RequestLimiter::is_crowded`.
+    fn is_crowded(&self) -> bool;
+
     /// Takes all steps of the end.
     fn end(self: Arc<Self>, handle: &Handle, limit: Duration) -> Result<(), CloseError>;
 
@@ -69,7 +72,8 @@ pub(crate) trait Releasable: Send + Sync {
     fn release(&self);
 
     /// Returns for how long the program may work under a lock without a lease, if its member stops now.
-    fn locks_in_use_for(&self) -> Duration;
+    /// Returns `None` if it has no guard of such a lock.
+    fn locks_in_use_for(&self) -> Option<Duration>;
 }
 
 /// Sends the requests of one client to a node or a remote client. Its reads follow its commands, and
@@ -235,7 +239,9 @@ impl Handle {
     /// end while a callback waits.
     #[cold]
     fn wait_for_room(&self, caller: &Caller) {
-        if self.may_wait_for_room && !callback_guard::inside_node() {
+        if !self.hub.backend.is_crowded() {
+            caller.set_must_wait(false);
+        } else if self.may_wait_for_room && !callback_guard::inside_node() {
             let default = Duration::from_micros(self.hub.config.settings().request_timeout_us);
             let (mut barrier, limit) = (self.hub.barrier(None), self.timeout.unwrap_or(default));
             let wait = &mut || drop(barrier.wait_timeout(limit));
@@ -307,7 +313,12 @@ impl Handle {
 
     /// See `Releasable::locks_in_use_for`.
     pub(crate) fn has_member_lock_in_use(&self) -> bool {
-        !self.hub.locks_in_use_for().is_zero()
+        self.hub.locks_in_use_for().is_some()
+    }
+
+    /// Returns whether any client has claims, or may start one at this moment.
+    pub(crate) fn may_have_claims(&self) -> bool {
+        !self.hub.claims.lock().is_empty()
     }
 }
 
@@ -332,9 +343,9 @@ impl Hub {
         self.claims.lock().values().filter_map(Weak::upgrade).collect()
     }
 
-    pub(super) fn locks_in_use_for(&self) -> Duration {
+    pub(super) fn locks_in_use_for(&self) -> Option<Duration> {
         let _guard = callback_guard::enter();
-        self.claims().iter().map(|it| it.locks_in_use_for()).max().unwrap_or_default()
+        self.claims().iter().filter_map(|it| it.locks_in_use_for()).max()
     }
 }
 
@@ -364,7 +375,7 @@ mod tests {
     use mio::{Poll, Token, Waker};
 
     use crate::client::barrier::Barriers;
-    use crate::client::queue::{InputQueue, RequestLimiter, Responder, Room};
+    use crate::client::queue::{InputQueue, RequestLimiter, Responder};
     use crate::types::ids::Time;
 
     use super::*;
@@ -378,7 +389,7 @@ mod tests {
             request: Request,
             command: Option<NewCommand<'_>>,
         ) -> Result<Pending, RequestError> {
-            self.0.request((&self.1, Room::Bytes(0)), command, || None, |it| (it, request))
+            self.0.request((&self.1, 0), command, || None, |it| (it, request))
         }
 
         fn end(self: Arc<Self>, _: &Handle, _: Duration) -> Result<(), CloseError> {
@@ -386,6 +397,10 @@ mod tests {
         }
 
         fn on_drop(self: Arc<Self>, _: &Handle) {}
+
+        fn is_crowded(&self) -> bool {
+            false
+        }
     }
 
     #[derive(serde::Serialize, serde::Deserialize)]

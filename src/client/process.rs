@@ -73,7 +73,8 @@ pub(crate) fn wait_for_users_of(node: &NodeAddress, deadline: Instant) {
 pub(crate) fn wait_for_locks_of(node: &Handle) {
     let place = |hub: &Hub| hub.config.address(hub.member.as_ref()?).cloned();
     let runs = select(|hub| hub.member == node.hub.member && place(hub) == place(&node.hub));
-    let time_left = || runs.iter().map(|hub| hub.locks_in_use_for()).max().unwrap_or_default();
+    let time_left =
+        || runs.iter().filter_map(|hub| hub.locks_in_use_for()).max().unwrap_or_default();
     let deadline = deadline_after(time_left());
     while !time_left().is_zero() && Instant::now() < deadline {
         thread::sleep(POLL_TIME);

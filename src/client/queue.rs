@@ -13,7 +13,6 @@ use mio::Waker;
 use crate::api::error::RequestError;
 use crate::api::recorder::RequestLabel;
 use crate::api::reply::RequestResult;
-use crate::api::request::Request;
 use crate::threads::callback_guard::{Process, drop_without_panic};
 use crate::types::ids::Time;
 
@@ -38,24 +37,6 @@ pub(crate) struct InputQueue<T> {
     pub(crate) process: Process,
 }
 
-/// The room that a request needs.
-pub(crate) enum Room {
-    Bytes(usize),
-    /// It may exceed the limits, because a full queue needs barriers most.
-    Barrier,
-}
-
-impl Room {
-    /// Fails if the request is invalid, or larger than this number of bytes.
-    pub(crate) fn of(request: &Request, limit: usize) -> Result<Room, RequestError> {
-        if request.is_barrier() {
-            Ok(Room::Barrier)
-        } else {
-            request.checked_size(limit).map(Room::Bytes)
-        }
-    }
-}
-
 impl<T> InputQueue<T> {
     pub(crate) fn new(waker: Waker) -> (InputQueue<T>, Receiver<T>) {
         let (sender, receiver) = crossbeam_channel::unbounded();
@@ -67,7 +48,7 @@ impl<T> InputQueue<T> {
     #[inline]
     pub(crate) fn request(
         &self,
-        (limiter, room): (&Arc<RequestLimiter>, Room),
+        (limiter, bytes): (&Arc<RequestLimiter>, usize),
         command: Option<NewCommand<'_>>,
         refusal: impl Fn() -> Option<RequestError>,
         input: impl FnOnce(Responder) -> T,
@@ -78,13 +59,10 @@ impl<T> InputQueue<T> {
             return Err(RequestError::Forked);
         }
         let (sender, receiver) = oneshot::channel();
-        let responder = match room {
-            Room::Bytes(bytes) => Responder::acquire(limiter, bytes, sender),
-            Room::Barrier => Responder::acquire_within(limiter, 0, sender, 2),
-        };
+        let responder = Responder::acquire(limiter, bytes, sender);
         // The request is counted before this check, so a thread that ends can wait for it.
         let mut responder = refusal().map_or(responder, Err)?;
-        let writer = command.as_ref().filter(|_| !limiter.is_below_eighths(CROWDED_EIGHTHS));
+        let writer = command.as_ref().filter(|_| limiter.is_crowded());
         let writer = writer.and_then(NewCommand::writer);
         responder.command = command.map(NewCommand::open);
         self.send(input(responder));
@@ -141,6 +119,10 @@ impl RequestLimiter {
         requests < MAX_PENDING_REQUESTS / 8 * eighths && bytes < MAX_PENDING_BYTES / 8 * eighths
     }
 
+    pub(crate) fn is_crowded(&self) -> bool {
+        !self.is_below_eighths(CROWDED_EIGHTHS)
+    }
+
     /// Returns the number of pending requests.
     pub(crate) fn requests(&self) -> usize {
         RequestLimiter::decode(self.0.load(Ordering::SeqCst)).0
@@ -170,17 +152,6 @@ impl Responder {
         bytes: usize,
         sender: oneshot::Sender<TrackedResult>,
     ) -> Result<Responder, RequestError> {
-        Responder::acquire_within(limiter, bytes, sender, 1)
-    }
-
-    /// Like `acquire`, with this multiple of the limits.
-    #[inline]
-    fn acquire_within(
-        limiter: &Arc<RequestLimiter>,
-        bytes: usize,
-        sender: oneshot::Sender<TrackedResult>,
-        factor: usize,
-    ) -> Result<Responder, RequestError> {
         let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
         let pending = limiter.0.fetch_add(RequestLimiter::weight(size), Ordering::SeqCst);
@@ -193,10 +164,10 @@ impl Responder {
             bytes: size,
             limiter: Arc::clone(limiter),
         };
-        if requests >= factor * MAX_PENDING_REQUESTS {
+        if requests >= MAX_PENDING_REQUESTS {
             return Err(RequestError::Busy { limit: MAX_PENDING_REQUESTS });
         }
-        if pending_bytes + bytes > factor * MAX_PENDING_BYTES {
+        if pending_bytes + bytes > MAX_PENDING_BYTES {
             return Err(RequestError::Busy { limit: MAX_PENDING_BYTES });
         }
         Ok(responder)

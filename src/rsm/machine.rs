@@ -32,6 +32,9 @@ use super::machine_digest::MachineDigest;
 use super::tick_requests::TickRequests;
 use super::watches::Watches;
 
+/// The start of the commands of the library's extensions (`Extension::NAME`).
+const EXTENSION_PREFIX: &[u8] = br#"{"kontiki."#;
+
 const SNAPSHOT_WITHOUT_MACHINE: &str = "the snapshot comes from a node without a state \
      machine, but this node has one: all nodes must use the same state machine";
 const NODE_WITHOUT_MACHINE: &str = "the snapshot comes from a node with a state machine, \
@@ -66,6 +69,8 @@ pub(crate) struct MachineHost {
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
     tick_requests: TickRequests,
+    /// Whether it has applied a command of an extension.
+    has_extension: bool,
     extension_bytes: Option<u64>,
     /// The topics whose watches were not checked yet.
     changed: Vec<Topic>,
@@ -94,6 +99,7 @@ impl MachineHost {
             codec_failures: 0,
             has_warned_of_persist: false,
             tick_requests: TickRequests::default(),
+            has_extension: false,
             extension_bytes: None,
             changed: Vec::new(),
             watches: Watches::default(),
@@ -163,6 +169,7 @@ impl MachineHost {
             match machine.apply_entry(entry, Internal(())) {
                 Ok(output) => {
                     self.codec_failures += u64::from(matches!(output, Output::Error(_)));
+                    self.has_extension |= entry.bytes().starts_with(EXTENSION_PREFIX);
                     return Ok(Some(output));
                 }
                 Err(error) => error,
@@ -271,7 +278,7 @@ impl MachineHost {
         if index <= self.contains {
             return;
         }
-        self.tick_requests.on_tick();
+        self.tick_requests.on_tick(Duration::from_micros(time_us));
         // An extension that gets the tick reports its request again. Otherwise this request ends, because
         // further ticks would not reach it either.
         self.read_changes(index);
@@ -298,6 +305,17 @@ impl MachineHost {
     /// Asks the state machine when it needs its next tick.
     pub(crate) fn read_next_tick(&mut self, applied: Index) {
         self.read_changes(applied);
+        if self.has_extension
+            && self.extension_bytes.is_none()
+            && self.tick_requests.start_polling()
+        {
+            let text = format_args!(
+                "the state machine does not return the unchanged topics from `take_changes` of the one \
+                 that it wraps, so watches are late, and keys and leases may not end after a restart. \
+                 Forward them, or use `Combined`"
+            );
+            self.log(Level::Error, text, None);
+        }
         if let Some(machine) = &self.machine {
             let _call = self.monitor.enter(Callback::NextTick, applied.0);
             self.tick_requests.set(machine.next_tick());
@@ -481,7 +499,7 @@ impl MachineHost {
             _ => {}
         }
         (self.is_foreign, self.is_restored) = (false, true);
-        self.tick_requests = TickRequests::default();
+        self.tick_requests.on_restore();
         Ok(())
     }
 }

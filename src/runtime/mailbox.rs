@@ -100,6 +100,8 @@ pub(crate) struct Mailbox {
     /// The number of the run, and in the lowest three bits its `RunState`.
     run_and_state: AtomicU64,
     pub(crate) limiter: Arc<RequestLimiter>,
+    /// A full queue needs barriers most, and they must not fill it.
+    pub(crate) barrier_limiter: Arc<RequestLimiter>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) published: PlainMutex<Published>,
     /// The check of the current state machine for new commands.
@@ -131,6 +133,7 @@ impl Mailbox {
             inputs,
             run_and_state: AtomicU64::new(encode_state(1, RunState::NotStarted)),
             limiter: Arc::default(),
+            barrier_limiter: Arc::default(),
             recorder: Arc::new(Recorder::new(directory)),
             published: PlainMutex::new(Published::empty()),
             command_check: RwLock::new(None),
@@ -250,7 +253,7 @@ impl Mailbox {
         let error = self.request_error().unwrap_or(RequestError::Stopped);
         let (mut failures, mut stopped_run) = (LateFailures::default(), None);
         loop {
-            let is_last_pass = self.limiter.requests() == 0;
+            let is_last_pass = self.limiter.requests() + self.barrier_limiter.requests() == 0;
             while let Ok(input) = self.inputs.try_recv() {
                 match input {
                     NodeInput::Request(responder, request) => {

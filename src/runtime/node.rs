@@ -341,10 +341,9 @@ impl Backend for SharedNode {
             return Ok(());
         }
         // After an announced stop, the next owner of a lock would hardly wait.
-        let hide_stop_if_necessary =
-            || self.mailbox.hides_stop.store(handle.has_member_lock_in_use(), Ordering::SeqCst);
+        let hides_stop = &self.mailbox.hides_stop;
         if callback_guard::inside_node() {
-            hide_stop_if_necessary();
+            hides_stop.store(handle.may_have_claims(), Ordering::SeqCst);
             self.mailbox.request_stop();
             return Ok(());
         }
@@ -358,7 +357,7 @@ impl Backend for SharedNode {
                 .address(&self.name)
                 .inspect(|own| process::wait_for_users_of(own, deadline));
         }
-        hide_stop_if_necessary();
+        hides_stop.store(handle.has_member_lock_in_use(), Ordering::SeqCst);
         if let Ok(stopped_node) = self.join(&mut lifecycle) {
             lifecycle.thread = ThreadState::Stopped(stopped_node);
         }
@@ -376,6 +375,10 @@ impl Backend for SharedNode {
         if let ThreadState::Running(_) = lifecycle.thread {
             self.mailbox.enqueue(NodeInput::Stop(lifecycle.run));
         }
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.mailbox.limiter.is_crowded()
     }
 
     fn standing(&self) -> Option<(u64, Option<Duration>)> {

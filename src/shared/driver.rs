@@ -316,7 +316,7 @@ impl Releasable for ClaimDriver {
         self.step_background();
     }
 
-    fn locks_in_use_for(&self) -> Duration {
-        self.call(|it, facts| it.locks_in_use_for(facts)).unwrap_or_default()
+    fn locks_in_use_for(&self) -> Option<Duration> {
+        self.call(|it, facts| it.locks_in_use_for(facts)).flatten()
     }
 }

@@ -153,8 +153,9 @@ fn a_wrapper_that_hides_the_ticks_causes_an_error_in_the_log() {
 }
 
 #[test]
-fn a_wrapper_that_hides_the_changes_answers_no_read() {
+fn a_key_expires_in_a_wrapper_that_hides_the_changes_and_the_log_names_them() {
+    captured_log();
     let (_node, map) = put_expiring::<true, false>();
-    let error = map.get("key").wait().unwrap_err().to_string();
-    assert!(error.contains("does not forward `take_changes`"), "{error}");
+    until("the expiry", || map.get("key").wait() == Ok(None));
+    assert!(captured_log().iter().any(|it| it.1.contains("unchanged topics from `take_changes`")));
 }

@@ -33,7 +33,6 @@ fn replay(script: &str) -> (Shared, String) {
                 Replicated::on_liveness_change(&mut state, member, Liveness::new(false, 1));
             }
             Some(("ask", query)) => {
-                Replicated::take_changes(&mut state);
                 let mut answer = state.on_query(&query.parse().unwrap()).unwrap();
                 answer.sort_all_objects();
                 results += &format!(" => {answer}");

@@ -283,7 +283,7 @@ impl ClientSession {
     /// Returns whether a new session from this address takes the place of this one.
     ///
     /// A client keeps its address when it reconnects. But the address alone is no proof, because a
-    /// client can reach one node in two ways at once.
+    /// client can reach one node in two ways at once. It may then lose an idle session, and connects again.
     pub(super) fn is_replaced_by(&self, address: SocketAddr, is_full: bool, now: Time) -> bool {
         let silent_us = now.since(self.heard_at);
         self.is_closed

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 
 use crate::api::config::Config;
 use crate::api::error::{CloseError, Error, RequestError};
-use crate::api::request::{Request, RequestKind, StateQuery};
+use crate::api::request::{NodeCondition, Request, RequestKind, StateQuery};
 use crate::client::ledger::NewCommand;
-use crate::client::queue::{InputQueue, RequestLimiter, Responder, Room};
+use crate::client::queue::{InputQueue, RequestLimiter, Responder};
 use crate::client::{Backend, END_LIMIT, Handle, Pending, deadline_after};
 use crate::remote::call::{Call, Lane};
 use crate::remote::client::{ClientConfig, RemoteClient, Target};
@@ -28,11 +28,12 @@ use super::network::link_settings;
 pub(super) struct RemoteBackend {
     pub(super) config: Config,
     inbox: Arc<Inbox>,
-    /// Watches and urgent requests have limits of their own, so that neither kind can be the reason
+    /// Watches, urgent requests and barriers have limits of their own, so that no kind can be the reason
     /// why another one gets `Busy`.
     limiter: Arc<RequestLimiter>,
     watch_limiter: Arc<RequestLimiter>,
     urgent_limiter: Arc<RequestLimiter>,
+    barrier_limiter: Arc<RequestLimiter>,
     is_closed: AtomicBool,
     /// Whether the thread takes no further calls, not even those for claims.
     is_stopped: AtomicBool,
@@ -71,6 +72,7 @@ impl RemoteBackend {
             limiter: Arc::default(),
             watch_limiter: Arc::default(),
             urgent_limiter: Arc::default(),
+            barrier_limiter: Arc::default(),
             is_stopped: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             thread: Mutex::new(Some(thread)),
@@ -89,13 +91,13 @@ impl RemoteBackend {
         command: Option<NewCommand<'_>>,
     ) -> Result<Pending, RequestError> {
         let settings = self.config.settings();
-        let room = Room::of(&request, settings.max_value_bytes)?;
+        let bytes = request.checked_size(settings.max_value_bytes)?;
         let invalid = |reason| Err(RequestError::Invalid { reason });
         match &mut request.kind {
-            RequestKind::Until(_) if matches!(room, Room::Barrier) => {
+            RequestKind::Until(NodeCondition::CommandsEnded) => {
                 let input = |responder| ClientInput::Barrier(responder, request.timeout_us);
                 let refusal = || self.refusal(true);
-                return self.inbox.queue.request((&self.limiter, room), None, refusal, input);
+                return self.inbox.queue.request((&self.barrier_limiter, 0), None, refusal, input);
             }
             RequestKind::Until(condition) => {
                 return invalid(format!("{condition} concerns a node, so send it to a RaftNode"));
@@ -110,7 +112,7 @@ impl RemoteBackend {
             _ => {}
         }
         let timeout_us = request.timeout_us.unwrap_or(settings.request_timeout_us);
-        self.queue_call((Call::Request(request), room), node, timeout_us, command)
+        self.queue_call((Call::Request(request), bytes), node, timeout_us, command)
     }
 
     /// Like `request_at`, for a call without a value.
@@ -120,13 +122,13 @@ impl RemoteBackend {
         node: Option<Target>,
         timeout_us: u64,
     ) -> Result<Pending, RequestError> {
-        self.queue_call((call, Room::Bytes(0)), node, timeout_us, None)
+        self.queue_call((call, 0), node, timeout_us, None)
     }
 
     #[inline]
     fn queue_call(
         &self,
-        (call, room): (Call, Room),
+        (call, bytes): (Call, usize),
         node: Option<Target>,
         timeout_us: u64,
         command: Option<NewCommand<'_>>,
@@ -141,7 +143,7 @@ impl RemoteBackend {
         let is_for_end = lane == Lane::Urgent || command.is_some();
         let node = node.map(Box::new);
         let input = |responder| ClientInput::Call { call, node, responder, timeout_us };
-        self.inbox.queue.request((limiter, room), command, || self.refusal(is_for_end), input)
+        self.inbox.queue.request((limiter, bytes), command, || self.refusal(is_for_end), input)
     }
 
     fn refusal(&self, is_for_end: bool) -> Option<RequestError> {
@@ -203,6 +205,10 @@ impl Backend for RemoteBackend {
                 handle.ledger().log(result);
             }
         }
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.limiter.is_crowded()
     }
 
     fn cluster_changes(&self) -> u64 {

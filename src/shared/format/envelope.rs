@@ -125,10 +125,6 @@ pub fn parse_reply<T: DeserializeOwned>(reply: &Output) -> Result<Result<T, Refu
 pub fn parse_answer<T: DeserializeOwned>(answer: &Output) -> Result<Option<T>, BoxError> {
     let mut list: Vec<T> = match answer {
         Output::Bytes(bytes) => rmp_serde::from_slice(bytes)?,
-        // An untyped state machine that wraps `Shared` returns its errors like this.
-        Output::Json(json) if json["error"].is_string() => {
-            return Err(json["error"].to_string().into());
-        }
         json => json.parse()?,
     };
     Ok(list.pop())

@@ -107,8 +107,7 @@ impl LocalClaim {
 
     /// Returns for how long the next owner of its lock must still wait, if no confirmation follows.
     pub fn in_use_for(&self, now: Duration) -> Duration {
-        let ends_at = self.lost_at.unwrap_or(now).saturating_add(self.timer.limits.total());
-        if self.guards_work { ends_at.saturating_sub(now) } else { Duration::ZERO }
+        self.lost_at.unwrap_or(now).saturating_add(self.timer.limits.total()).saturating_sub(now)
     }
 
     fn watchdog_deadline(&self) -> Duration {

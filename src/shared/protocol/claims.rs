@@ -440,7 +440,7 @@ impl LocalClaims {
                 let end = match claim.release {
                     Release::Sent(_) | Release::Finished => return,
                     Release::Due { end, .. } => end,
-                    _ if !claim.in_use_for(facts.now).is_zero() => {
+                    _ if claim.guards_work => {
                         return claim.timer.on_ended(facts.now);
                     }
                     _ => claim.unfinished(if has_failed { End::NotDone } else { End::Interrupted }),
@@ -450,12 +450,12 @@ impl LocalClaims {
         }
     }
 
-    pub fn locks_in_use_for(&mut self, facts: &Facts, outbox: &mut TaskList) -> Duration {
-        let of_member = self.by_id.iter().filter(|(_, it)| it.session.is_some());
+    pub fn locks_in_use_for(&mut self, facts: &Facts, outbox: &mut TaskList) -> Option<Duration> {
+        let of_member = self.by_id.iter().filter(|(_, it)| it.session.is_some() && it.guards_work);
         let ids = Vec::from_iter(of_member.map(|(id, _)| *id)).into_iter();
         let times =
             ids.filter_map(|id| self.update(id, facts, outbox, |it| it.in_use_for(facts.now)));
-        times.max().unwrap_or_default()
+        times.max()
     }
 }
 

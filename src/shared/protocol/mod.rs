@@ -2,9 +2,9 @@
 //! clock.
 //!
 //! ```text
-//!   calls of the program ─┐                ┌─► requests to send or to cancel
+//!   calls of the program ─┐                     ┌─► requests to send or to cancel
 //!   replies ──────────────┼─► `ClaimProtocol` ──┼─► tasks to wake
-//!   `Facts` ──────────────┘                └─► the next deadline
+//!   `Facts` ──────────────┘                     └─► the next deadline
 //! ```
 //!
 //! A `wait` leads a call from its first request to a guard. `claims` confirms and releases the claims
@@ -221,8 +221,8 @@ impl ClaimProtocol {
         self.claims.end_all(facts, &mut self.outbox);
     }
 
-    /// Returns for how long the program may work under a lock without a lease, if the member stops now.
-    pub fn locks_in_use_for(&mut self, facts: &Facts) -> Duration {
+    /// See `Releasable::locks_in_use_for`.
+    pub fn locks_in_use_for(&mut self, facts: &Facts) -> Option<Duration> {
         self.claims.locks_in_use_for(facts, &mut self.outbox)
     }
 }

@@ -129,13 +129,6 @@ impl Shared {
             .min()
     }
 
-    /// A node takes the changes before each query, so a wrapper has hidden those that are left.
-    fn check_wrapper(&self) -> Result<(), BoxError> {
-        const TEXT: &str = "the state machine does not forward `take_changes` to `Shared`, so no watch or \
-                            lease would end. Forward it, or use `Shared::with`";
-        if self.journal.changes.is_empty() { Ok(()) } else { Err(TEXT.into()) }
-    }
-
     /// Applies a command at this feature level.
     pub(super) fn execute(&mut self, command: Command, level: u32) -> Result<Answer, Refusal> {
         command.action.check_limits().map_err(|text| refuse(refusal::LIMIT, text))?;
@@ -439,12 +432,10 @@ impl Replicated for Shared {
     }
 
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
-        self.check_wrapper()?;
         Ok(json!(self.read_json(query, true)?.ok().as_slice()))
     }
 
     fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
-        self.check_wrapper()?;
         Ok(self.read_json(query, false)?.map_or_else(Watch::Wait, |it| Watch::Answer(json!([it]))))
     }
 

@@ -39,9 +39,8 @@ impl Machine {
 
     fn apply<T: PartialEq>(&mut self, entry: impl Fn(&mut Shared) -> T) -> T {
         let [result, expected] = [&mut self.state, &mut self.original].map(|state| {
-            let result = entry(state);
             state.take_changes();
-            result
+            entry(state)
         });
         assert!(result == expected, "a snapshot has changed a reply");
         self.check_held_keys();

@@ -35,12 +35,18 @@ pub enum Output {
 }
 
 /// JSON text that a `Value` can represent.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 pub enum JsonText {
     /// Short texts need no allocation.
     Owned(SmallVec<[u8; 16]>),
     /// Clones need no copy.
     Shared(Bytes),
+}
+
+impl PartialEq for JsonText {
+    fn eq(&self, other: &JsonText) -> bool {
+        self.as_bytes() == other.as_bytes()
+    }
 }
 
 impl JsonText {
