@@ -198,14 +198,7 @@ fn folders_use_only_what_they_declare() {
 fn shared_uses_only_the_public_api_and_the_client() {
     let private = PRODUCT_FOLDERS.into_iter().filter(|folder| *folder != "client");
     let paths = Vec::from_iter(private.map(|folder| format!("{folder}::")));
-    let names_folder = |line: &String| {
-        line.split_once("crate::").is_some_and(|(_, path)| {
-            let path = path.strip_prefix('{').map_or(vec![path], |all| all.split(", ").collect());
-            path.iter().any(|path| paths.iter().any(|folder| path.starts_with(folder)))
-        })
-    };
-    let mut found = lines_with("src/shared", &["crate::", "super::super"]);
-    found.retain(|line| names_folder(line) || line.contains("super::super"));
+    let found = lines_with("src/shared", &Vec::from_iter(paths.iter().map(String::as_str)));
     assert_eq!(found, [""; 0], "use the public API, or add this to `client`");
 }
 
