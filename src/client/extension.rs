@@ -1,5 +1,5 @@
-//! What an `Extension` needs from the core besides a `Handle`: the encoding of values and replies, and the
-//! log of the program.
+//! The parts of the core that an `Extension` needs besides a `Handle`: the encoding of values and replies,
+//! and the log of the program.
 
 use std::ops::Deref;
 use std::{fmt, thread};

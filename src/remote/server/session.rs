@@ -37,6 +37,10 @@ const FIRST_EXPECTED_BYTES: usize = 1 << 20;
 /// Maximum number of started queries. It limits the memory if long replies follow short ones.
 const MAX_QUERIES: Limit<usize> = Limit::new(256, 1..=4);
 
+/// A link with at most this number of bytes in transit has no long answer.
+const NEARLY_EMPTY_BYTES: usize = 32 << 10;
+const QUERY_LANES: [Lane; 2] = [Lane::Query, Lane::Local];
+
 /// The node that a server serves.
 pub(crate) trait Host {
     fn pong(&self) -> Pong;
@@ -84,6 +88,10 @@ pub(super) struct ClientSession {
     results: ResultQueue,
     pub(super) heard_at: Time,
     is_closed: bool,
+    /// Whether its address has asked for another session since its start.
+    has_successor: bool,
+    /// See `CROWDED_BYTES`.
+    pub(super) is_node_crowded: bool,
 }
 
 impl ClientSession {
@@ -107,6 +115,8 @@ impl ClientSession {
             results: ResultQueue::default(),
             heard_at: now,
             is_closed: false,
+            has_successor: false,
+            is_node_crowded: false,
         }
     }
 
@@ -202,6 +212,19 @@ impl ClientSession {
             && self.queued[lane].front().is_some_and(|next| !follows_urgent(next))
             && results.has_room()
             && (lane == Lane::Watch || expected_bytes < MAX_EXPECTED_BYTES.get())
+            && !(QUERY_LANES.contains(&lane)
+                && (self.must_save_memory() || self.is_node_crowded && expected_bytes > 0))
+    }
+
+    /// Returns whether the next answer must wait until the client has received the earlier ones.
+    pub(super) fn must_save_memory(&self) -> bool {
+        self.is_node_crowded && self.link.stored_bytes() + self.results.bytes() > NEARLY_EMPTY_BYTES
+    }
+
+    /// Returns the expected length of the replies to the started queries, or 0 if the next flush cancels them.
+    pub(super) fn expected_bytes(&self) -> usize {
+        let queries: usize = QUERY_LANES.iter().map(|lane| self.reads[*lane].len()).sum();
+        if self.is_closed { 0 } else { queries * self.expected_bytes }
     }
 
     /// Starts at most `count` calls of a lane.
@@ -283,11 +306,13 @@ impl ClientSession {
     /// Returns whether a new session from this address takes the place of this one.
     ///
     /// A client keeps its address when it reconnects. But the address alone is no proof, because a
-    /// client can reach one node in two ways at once. It may then lose an idle session, and connects again.
-    pub(super) fn is_replaced_by(&self, address: SocketAddr, is_full: bool, now: Time) -> bool {
+    /// client can reach one node in two ways at once. It may then lose an idle session, and connects again. A full
+    /// node does not wait for the silence, because datagrams from before its own pause can hide it.
+    pub(super) fn is_replaced_by(&mut self, address: SocketAddr, is_full: bool, now: Time) -> bool {
         let silent_us = now.since(self.heard_at);
+        self.has_successor |= address == self.link.address;
         self.is_closed
-            || address == self.link.address && silent_us >= MIN_SILENCE_US
+            || self.has_successor && (is_full || silent_us >= MIN_SILENCE_US)
             || is_full && silent_us >= IDLE_TIMEOUT_IF_FULL_US
     }
 

@@ -61,7 +61,7 @@ pub struct Process {
     held: RefCell<BTreeMap<ClaimId, (u64, Option<Text>)>>,
 }
 
-/// The threads, the faults and the requester.
+/// The threads, the faults and the connection.
 impl Process {
     pub fn new(
         world: &Rc<World>,

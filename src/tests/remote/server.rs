@@ -63,6 +63,19 @@ fn clients_that_return_after_an_outage_replace_their_sessions() {
     assert_eq!((node.server.session_count(), node.requests().count()), (600, 600));
 }
 
+/// A node that was suspended reads the old datagrams of a session just before the hello of its client.
+#[test]
+fn a_full_node_replaces_a_session_that_it_has_just_heard() {
+    let (mut world, _watches) = watched_by(1_024);
+    world.clients.pop();
+    let returned = world.add_client();
+    let _command = world.call(returned, Call::Request(1.into()), None, HOUR);
+    world.run(50 * MS);
+    let node = &world.nodes[0];
+    assert_eq!((node.server.session_count(), &node.server.warning), (1_024, &None));
+    assert_eq!(node.values().len(), 1);
+}
+
 #[test]
 fn a_second_connection_does_not_replace_one_that_has_calls() {
     let mut world = World::new(1);

@@ -80,3 +80,20 @@ fn different_answers_above_the_limit_end_their_watches_but_no_connection() {
     world.assert_outcome(&watches[128], "too many answers");
     assert_commands_pass(&mut world);
 }
+
+/// A watch that times out is followed by a query, whose answer is not shared.
+#[test]
+fn a_crowded_node_starts_one_query_for_each_client() {
+    let mut world = World::new(1);
+    (1..100).for_each(|_| _ = world.add_client());
+    let start = |it| world.call(it % 100, Call::Request(Request::query(&())), None, HOUR);
+    let queries = Vec::from_iter((0..1_000).map(start));
+    world.run(100 * MS);
+    let started = world.nodes[0].requests().count();
+    assert!((100..200).contains(&started), "{started} queries");
+    for _ in 0..10 {
+        world.nodes[0].answer_all(&reply(10));
+        world.run(20 * MS);
+    }
+    queries.iter().for_each(|query| world.assert_ok(query));
+}
