@@ -373,7 +373,10 @@ impl CloseError {
 
     /// Adds the reason why the cluster has not answered.
     pub(crate) fn explained(self, problem: &str) -> CloseError {
-        CloseError { reason: format!("{}; {problem}", self.reason), ..self }
+        match self.reason.ends_with(problem) {
+            true => self,
+            false => CloseError { reason: format!("{}; {problem}", self.reason), ..self },
+        }
     }
 }
 

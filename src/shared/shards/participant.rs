@@ -63,23 +63,20 @@ impl Participation {
     }
 
     /// Changes the participant, and lets the driver continue with it.
-    fn with<T>(
-        &self,
-        change: impl FnOnce(&mut Participant) -> Result<T, Error>,
-    ) -> Result<T, Error> {
+    fn with<T>(&self, change: impl FnOnce(&mut Participant) -> T) -> Result<T, Error> {
         // A forked child may have inherited the lock in any state.
         let mut state =
             self.process.is_current().then(|| self.state.lock()).ok_or(RequestError::Forked)?;
         let participant = state.as_mut().map_err(|error| error.clone())?;
         let result = change(participant);
         participant.waker.iter().for_each(Waker::wake_by_ref);
-        result
+        Ok(result)
     }
 
     pub async fn next_grant(&self) -> Result<Grant, Error> {
         loop {
             let (waiter, grant) = oneshot::channel();
-            self.with(|participant| participant.add_waiter(waiter, &self.state))?;
+            self.with(|participant| participant.add_waiter(waiter, &self.state))??;
             match grant.await.unwrap_or(Err(Error::Lost(Loss::Ended))) {
                 Err(error) if is_temporary(&error) => {
                     let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
@@ -94,13 +91,14 @@ impl Participation {
     pub async fn sleep(&self, time: Duration) -> Result<(), Error> {
         let (timer, ended) = oneshot::channel();
         let ends_at = monotonic_time().saturating_add(time);
-        self.with(|participant| Ok(participant.timers.push((ends_at, timer))))?;
-        ended.await.or(Ok(()))
+        self.with(|participant| participant.timers.push((ends_at, timer)))?;
+        let _ = ended.await;
+        Ok(())
     }
 
     /// The keys of the shards stay until their drops, so that no process starts with another count.
     pub fn leave(&self) {
-        let _ = self.with(|participant| Ok(participant.fail(Error::Lost(Loss::Ended))));
+        let _ = self.with(|participant| participant.fail(Error::Lost(Loss::Ended)));
     }
 }
 

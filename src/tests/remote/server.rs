@@ -67,8 +67,9 @@ fn clients_that_return_after_an_outage_replace_their_sessions() {
 #[test]
 fn a_full_node_replaces_a_session_that_it_has_just_heard() {
     let (mut world, _watches) = watched_by(1_024);
-    world.clients.pop();
-    let returned = world.add_client();
+    // Another instance gets the address of the last client.
+    let returned = world.add_client() - 1;
+    world.clients.swap_remove(returned);
     let _command = world.call(returned, Call::Request(1.into()), None, HOUR);
     world.run(50 * MS);
     let node = &world.nodes[0];

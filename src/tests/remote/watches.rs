@@ -86,7 +86,7 @@ fn different_answers_above_the_limit_end_their_watches_but_no_connection() {
 fn a_crowded_node_starts_one_query_for_each_client() {
     let mut world = World::new(1);
     (1..100).for_each(|_| _ = world.add_client());
-    let start = |it| world.call(it % 100, Call::Request(Request::query(&())), None, HOUR);
+    let start = |it: usize| world.call(it % 100, Call::Request(Request::query(&())), None, HOUR);
     let queries = Vec::from_iter((0..1_000).map(start));
     world.run(100 * MS);
     let started = world.nodes[0].requests().count();
