@@ -139,7 +139,8 @@ impl Cluster {
             nodes.insert(name.clone(), json!({"ip": at.ip().to_string(), "port": at.port()}));
         }
         let (sender, entries) = bounded(MAX_QUEUED_ENTRIES);
-        let keys = json!({"nodes": nodes, "data_dir": false});
+        // The page shows the kind of each datagram, which a secret would hide.
+        let keys = json!({"nodes": nodes, "data_dir": false, "secret": false});
         let mut config = Config::try_from(keys)?.with(pace.keys())?.on_commit(
             // A full queue must not block the nodes, so entries are dropped.
             move |name, entry| drop(sender.try_send((name.to_string(), entry.clone()))),

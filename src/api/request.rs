@@ -211,7 +211,7 @@ impl Request {
     }
 
     /// Creates a query that this node answers at once from its own state, without contact with
-    /// other nodes. It also works if there is no leader, but the state can be old. [`Reply::age`]
+    /// other nodes. It also works if there is no leader, but the state can be old. [`Reply::age`](crate::Reply::age)
     /// limits the age of the state.
     ///
     /// Before its first entry, a state machine may contain the data of another cluster. After a
@@ -352,7 +352,7 @@ impl Request {
     /// [`remove_member`](Request::remove_member) and
     /// [`transfer_leadership`](Request::transfer_leadership).
     ///
-    /// Any node accepts these requests and forwards them to the leader. The [`Reply`] contains the
+    /// Any node accepts these requests and forwards them to the leader. The [`Reply`](crate::Reply) contains the
     /// new membership: its `value` maps each name to `{"ip", "port", "role"}`, as in the config
     /// file, with `"host"` instead of `"ip"` for a host name. Its `index` is the index of the log
     /// entry with the membership.
@@ -426,7 +426,7 @@ impl Request {
     /// if `apply` is not deterministic. The leader also
     /// [compares them by itself](crate::guide::state_machines#comparing-the-states).
     ///
-    /// The `value` of the [`Reply`] lists the names of the members:
+    /// The `value` of the [`Reply`](crate::Reply) lists the names of the members:
     ///
     /// - `equal`: The member has the same state as a majority of the voters.
     /// - `different`: It has another state. If the hash proves this, it reports

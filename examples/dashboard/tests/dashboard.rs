@@ -406,12 +406,13 @@ fn an_attached_page_shows_a_running_cluster_and_cannot_change_it() {
     let Some(mut browser) = browser() else { return };
     let names = ["<b>a", "b", "c"];
     let config = kontiki::Config::local(names).expect("free ports");
+    let config = config.with(json!({"secret": false})).expect("a valid key");
     let nodes = names.map(|name| kontiki::RaftNode::new(&config, name).expect("a node"));
     nodes.iter().for_each(|node| node.start().expect("the node starts"));
     let entry = |name| (name, config.address(name).expect("an address").to_string());
     let folder = temp_dir::TempDir::new();
     let file = folder.path().join("cluster.json");
-    let keys = json!({ "nodes": Value::from_iter(names.map(entry)) });
+    let keys = json!({ "nodes": Value::from_iter(names.map(entry)), "secret": false });
     fs::write(&file, keys.to_string()).expect("a writable folder");
 
     let dashboard = Dashboard::with(["--attach", file.to_str().expect("UTF-8")]);
