@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use redis_protocol::resp2::types::OwnedFrame as Frame;
 
 use crate::resp::Words;
-use crate::store::Storage;
+use crate::store::{Data, Storage};
 
 /// Where a command is executed, and whether it can change the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Budget {
         Ok(())
     }
 
-    fn get(&mut self, storage: &dyn Storage, key: &[u8]) -> Result<Option<Vec<u8>>, Frame> {
+    fn get(&mut self, storage: &dyn Data, key: &[u8]) -> Result<Option<Vec<u8>>, Frame> {
         self.spend(1)?; // before the value is copied
         let value = storage.get(key);
         self.spend(value.as_ref().map_or(0, Vec::len) as u64)?;
@@ -103,12 +103,12 @@ impl Budget {
     }
 
     /// Returns whether a key exists. Its value counts as work, because a database reads it, too.
-    fn contains(&mut self, storage: &dyn Storage, key: &[u8]) -> Result<bool, Frame> {
+    fn contains(&mut self, storage: &dyn Data, key: &[u8]) -> Result<bool, Frame> {
         Ok(self.get(storage, key)?.is_some())
     }
 
     /// Creates a reply from the value of a key.
-    fn get_bulk(&mut self, storage: &dyn Storage, key: &[u8]) -> Result<Frame, Frame> {
+    fn get_bulk(&mut self, storage: &dyn Data, key: &[u8]) -> Result<Frame, Frame> {
         let value = self.get(storage, key)?;
         self.bulk(value)
     }
@@ -181,7 +181,7 @@ pub fn write(
 }
 
 /// Executes a read-only command on the store.
-pub fn read(storage: &dyn Storage, words: &Words, budget: &mut Budget) -> Result<Frame, Frame> {
+pub fn read(storage: &dyn Data, words: &Words, budget: &mut Budget) -> Result<Frame, Frame> {
     let Some((name, arguments)) = words.split_first() else {
         return Err(error("ERR empty command"));
     };

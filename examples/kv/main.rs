@@ -15,7 +15,8 @@
 //!   answers commands that need no agreement. `session.rs` queues commands between `MULTI` and
 //!   `EXEC`.
 //! - Commands that arrive together are one request to the cluster. If all of them only read, this
-//!   is a `Client::query`, which is linearizable and writes nothing. Otherwise, they are one log
+//!   is a `Client::query`, which is linearizable and writes nothing. With a database, it is a
+//!   `Client::catch_up` and a read transaction, so a long read delays no write. Otherwise, they are one log
 //!   entry, including the reads. TCP can split a pipeline, so only `MULTI` and `EXEC` guarantee that
 //!   no other command is executed in between. The next request of the client waits for the replies,
 //!   because two concurrent requests could be applied in either order.
@@ -50,13 +51,14 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use kontiki::{Client, Config, RaftNode, RequestError};
+use redb::Database;
 use redis_protocol::resp2::types::OwnedFrame as Frame;
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::commands::{Kind, error};
 use crate::resp::{Pipeline, Words, encode, to_resp3};
 use crate::session::{Command, Session, Step};
-use crate::store::{Commands, Disk, Memory, Store};
+use crate::store::{Commands, Disk, Memory, Store, open_database, read_database};
 
 mod commands;
 mod local;
@@ -147,18 +149,20 @@ fn run(
     if let Some(dir) = data {
         fs::create_dir_all(&dir)?;
         let dir = fs::canonicalize(dir)?;
-        database = redb.then(|| dir.join(format!("{name}.redb")));
+        let open = || open_database(&dir.join(format!("{name}.redb"))).map_err(|it| it.to_string());
+        database = redb.then(open).transpose()?;
         config = config.data_dir(dir)?;
     }
-    let config = config.state_machine(move |_| match &database {
-        Some(path) => Disk::open(path).map(|storage| Store::new(Box::new(storage))),
+    let of_machine = database.clone();
+    let config = config.state_machine(move |_| match of_machine.clone() {
+        Some(database) => Disk::new(database).map(|storage| Store::new(Box::new(storage))),
         None => Ok(Store::new(Box::new(Memory::default()))),
     });
     let node = RaftNode::new(&config, &name)?;
     node.start()?;
     // Until the node has started, which can take long, clients are refused instead of waiting.
     let listener = TcpListener::bind(address)?;
-    let store = Client::new(&node);
+    let store = Service { client: Client::new(&node), database };
     println!(
         "{name} accepts clients: redis-cli -h {} -p {}",
         address.0,
@@ -175,8 +179,14 @@ fn run(
     }
 }
 
+/// The ways to the data of this node.
+struct Service {
+    client: Client<Store>,
+    database: Option<Arc<Database>>,
+}
+
 /// Serves at most this number of clients at the same time.
-fn accept(listener: &TcpListener, clients: usize, store: &Arc<Client<Store>>) {
+fn accept(listener: &TcpListener, clients: usize, store: &Arc<Service>) {
     for client in listener.incoming() {
         let Ok(mut client) = client else {
             thread::sleep(Duration::from_millis(10)); // probably out of file descriptors
@@ -194,7 +204,7 @@ fn accept(listener: &TcpListener, clients: usize, store: &Arc<Client<Store>>) {
 }
 
 /// Serves one connection until it is closed.
-fn serve(store: &Client<Store>, mut client: TcpStream) -> io::Result<()> {
+fn serve(store: &Service, mut client: TcpStream) -> io::Result<()> {
     client.set_nodelay(true)?;
     client.set_write_timeout(Some(CLIENT_TIMEOUT))?;
     let keepalive = TcpKeepalive::new().with_time(CLIENT_TIMEOUT);
@@ -219,7 +229,7 @@ fn serve(store: &Client<Store>, mut client: TcpStream) -> io::Result<()> {
 }
 
 /// Executes the commands of a pipeline and returns their replies.
-fn answers(store: &Client<Store>, commands: Vec<Words>, session: &mut Session) -> Vec<u8> {
+fn answers(store: &Service, commands: Vec<Words>, session: &mut Session) -> Vec<u8> {
     let steps: Vec<Step> = commands.into_iter().map(|words| session.step(words)).collect();
     let all_commands = || steps.iter().flat_map(Step::commands);
     let shared = all_commands().filter(|(kind, _)| *kind != Kind::Local);
@@ -229,7 +239,7 @@ fn answers(store: &Client<Store>, commands: Vec<Words>, session: &mut Session) -
     let mut next = agreed.iter().flatten();
     let mut answer = |(kind, words): &Command| {
         let answer = match (kind, &agreed) {
-            (Kind::Local, _) => local::execute(store.node(), words, &mut session.resp3),
+            (Kind::Local, _) => local::execute(store.client.node(), words, &mut session.resp3),
             (_, Ok(_)) => next.next().cloned().unwrap_or(Frame::Null),
             (_, Err(failure)) => failure.clone(),
         };
@@ -253,10 +263,17 @@ fn answers(store: &Client<Store>, commands: Vec<Words>, session: &mut Session) -
 }
 
 /// Sends the commands to the cluster. Returns the reply to each of them, or one error for all.
-fn submit(store: &Client<Store>, commands: Commands, writes: bool) -> Result<Vec<Frame>, Frame> {
-    let result = match writes {
-        true => store.command(commands).wait().map(|answers| answers.0),
-        false => store.query(move |store| store.read(&commands)).wait(),
+fn submit(store: &Service, commands: Commands, writes: bool) -> Result<Vec<Frame>, Frame> {
+    let result = match (writes, &store.database) {
+        (true, _) => store.client.command(commands).wait().map(|answers| answers.0),
+        (false, None) => store.client.query(move |store| store.read(&commands)).wait(),
+        (false, Some(database)) => match store.client.catch_up().wait() {
+            Ok(_) => {
+                return read_database(database, &commands)
+                    .map_err(|it| error(&format!("ERR {it}")));
+            }
+            Err(failure) => Err(failure),
+        },
     };
     result.map_err(|failure| {
         let word = match failure {

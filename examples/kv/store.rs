@@ -7,7 +7,7 @@
 //! `Disk` stores the data in a database and reports the index of the last stored entry (`applied`).
 //! The library applies only later entries. Data and index are updated in the same transaction.
 //! Otherwise, a crash in between could cause an `INCR` to be lost or applied twice. A transaction
-//! contains many entries and is synced at its end, so most entries are applied without a sync.
+//! contains a batch of entries (`end_batch`), and only some transactions are synced.
 //! After a crash, entries that were not synced are applied again from the log, which is always
 //! synced first. The library deletes old parts of the log without a snapshot (`persist`). It
 //! creates a snapshot only if another node needs the state.
@@ -15,9 +15,10 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 
 use kontiki::{BoxError, Codec, Entry, Fatal, Replicated, Restorable, StateView};
-use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
+use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use redb::{TableDefinition, TransactionError, WriteTransaction};
 use redis_protocol::resp2::types::OwnedFrame as Frame;
 
@@ -28,13 +29,17 @@ use crate::resp::{Words, decode_commands, decode_replies, encode, encode_command
 pub type Pairs = Box<dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>), BoxError>> + Send>;
 
 /// Keys and values, sorted by key.
-pub trait Storage: Send {
+pub trait Data {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
+    fn len(&self) -> usize;
+    fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8]));
+}
+
+/// Data that commands can change.
+pub trait Storage: Data + Send {
     fn set(&mut self, key: &[u8], value: &[u8]);
     /// Returns whether the key existed.
     fn remove(&mut self, key: &[u8]) -> bool;
-    fn len(&self) -> usize;
-    fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8]));
     /// Returns the current data. Later changes do not affect it. Fails if `sync` is possible and was
     /// not called since the last change.
     fn pairs(&self) -> Result<Pairs, BoxError>;
@@ -45,6 +50,8 @@ pub trait Storage: Send {
     }
     /// Records that all entries up to this index are applied.
     fn set_applied(&mut self, index: u64);
+    /// Shows the changes to the other readers of the storage.
+    fn publish(&mut self) {}
     /// Stores all entries permanently. Returns whether this is possible.
     fn sync(&mut self) -> bool {
         false
@@ -92,10 +99,19 @@ impl Store {
 
     /// Executes commands that only read.
     pub fn read(&self, commands: &Commands) -> Vec<Frame> {
-        let mut budget = Budget::new();
-        let execute = |words| commands::read(&*self.storage, words, &mut budget);
-        commands.0.iter().map(execute).map(reply).collect()
+        read(&*self.storage, commands)
     }
+}
+
+fn read(data: &dyn Data, commands: &Commands) -> Vec<Frame> {
+    let mut budget = Budget::new();
+    let execute = |words| commands::read(data, words, &mut budget);
+    commands.0.iter().map(execute).map(reply).collect()
+}
+
+/// Executes commands that only read, in a transaction of their own. They delay no write.
+pub fn read_database(database: &Database, commands: &Commands) -> Result<Vec<Frame>, BoxError> {
+    Ok(read(&Values(database.begin_read()?.open_table(VALUES)?), commands))
 }
 
 /// Returns the reply to a command. An error is a reply, too.
@@ -118,6 +134,11 @@ impl Replicated for Store {
 
     fn applied(&self) -> u64 {
         self.storage.applied()
+    }
+
+    fn end_batch(&mut self, _: u64) -> Result<(), BoxError> {
+        self.storage.publish();
+        Ok(())
     }
 
     fn persist(&mut self, index: u64) -> Result<bool, BoxError> {
@@ -170,21 +191,24 @@ impl Restorable for Store {
 #[derive(Default)]
 pub struct Memory(BTreeMap<Vec<u8>, Vec<u8>>);
 
-impl Storage for Memory {
+impl Data for Memory {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.0.get(key).cloned()
-    }
-    fn set(&mut self, key: &[u8], value: &[u8]) {
-        self.0.insert(key.to_vec(), value.to_vec());
-    }
-    fn remove(&mut self, key: &[u8]) -> bool {
-        self.0.remove(key).is_some()
     }
     fn len(&self) -> usize {
         self.0.len()
     }
     fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8])) {
         self.0.iter().for_each(|(key, value)| visit(key, value));
+    }
+}
+
+impl Storage for Memory {
+    fn set(&mut self, key: &[u8], value: &[u8]) {
+        self.0.insert(key.to_vec(), value.to_vec());
+    }
+    fn remove(&mut self, key: &[u8]) -> bool {
+        self.0.remove(key).is_some()
     }
     fn pairs(&self) -> Result<Pairs, BoxError> {
         Ok(Box::new(self.0.clone().into_iter().map(Ok)))
@@ -198,9 +222,9 @@ impl Storage for Memory {
 const VALUES: TableDefinition<&[u8], &[u8]> = TableDefinition::new("values");
 const APPLIED: TableDefinition<(), u64> = TableDefinition::new("applied");
 
-/// Entries per transaction. With more entries, there are fewer syncs, but more entries to apply
+/// Entries between two syncs. With more entries, there are fewer syncs, but more entries to apply
 /// again after a crash.
-const ENTRIES_PER_TRANSACTION: u32 = 1000;
+const ENTRIES_PER_SYNC: u32 = 1000;
 
 /// Memory that the database uses for its pages. A longer transaction, such as the restore of a large
 /// snapshot, writes them to the disk before it ends.
@@ -218,57 +242,84 @@ fn begin_write(database: &Database) -> Result<WriteTransaction, TransactionError
     Ok(transaction)
 }
 
+pub fn open_database(path: &Path) -> Result<Arc<Database>, BoxError> {
+    Ok(Arc::new(Database::builder().set_cache_size(CACHE_BYTES).create(path)?))
+}
+
 /// Stores the data in a database on disk.
 pub struct Disk {
     /// The current transaction, through which all values are read. Declared first, so that it is
     /// dropped before the database.
     open: Option<WriteTransaction>,
-    database: Database,
+    database: Arc<Database>,
+    /// Number of entries since the last sync.
     entries: u32,
+    /// The last entry that is synced, and the last one that is applied.
+    synced: u64,
+    applied: u64,
 }
 
 impl Disk {
-    pub fn open(path: &Path) -> Result<Disk, BoxError> {
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
+    pub fn new(database: Arc<Database>) -> Result<Disk, BoxError> {
         let open = begin_write(&database)?;
         // Create the tables, so that they can be read.
         open.open_table(VALUES)?;
-        open.open_table(APPLIED)?;
+        let applied = open.open_table(APPLIED)?.get(())?.map_or(0, |index| index.value());
         open.commit()?;
         let open = Some(begin_write(&database)?);
-        Ok(Disk { open, database, entries: 0 })
+        Ok(Disk { open, database, entries: 0, synced: applied, applied })
     }
 
     fn values(&self) -> redb::Table<'_, &'static [u8], &'static [u8]> {
         self.open.as_ref().expect(BROKEN).open_table(VALUES).expect(BROKEN)
     }
 
-    /// Syncs all applied entries and starts the next transaction.
-    fn commit(&mut self) {
-        self.open.take().expect(BROKEN).commit().expect(BROKEN);
+    /// Commits the transaction, and starts the next one.
+    fn commit(&mut self, durability: Durability) {
+        let mut open = self.open.take().expect(BROKEN);
+        open.open_table(APPLIED).expect(BROKEN).insert((), self.applied).expect(BROKEN);
+        open.set_durability(durability).expect(BROKEN);
+        open.commit().expect(BROKEN);
         self.open = Some(begin_write(&self.database).expect(BROKEN));
-        self.entries = 0;
+    }
+}
+
+/// The table of the values in any transaction.
+struct Values<T>(T);
+
+impl<T: ReadableTable<&'static [u8], &'static [u8]>> Data for Values<T> {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.0.get(key).expect(BROKEN).map(|value| value.value().to_vec())
+    }
+    fn len(&self) -> usize {
+        self.0.len().expect(BROKEN) as usize
+    }
+    fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8])) {
+        for item in self.0.iter().expect(BROKEN) {
+            let (key, value) = item.expect(BROKEN);
+            visit(key.value(), value.value());
+        }
+    }
+}
+
+impl Data for Disk {
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        Values(self.values()).get(key)
+    }
+    fn len(&self) -> usize {
+        Values(self.values()).len()
+    }
+    fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8])) {
+        Values(self.values()).for_each(visit);
     }
 }
 
 impl Storage for Disk {
-    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        self.values().get(key).expect(BROKEN).map(|value| value.value().to_vec())
-    }
     fn set(&mut self, key: &[u8], value: &[u8]) {
         self.values().insert(key, value).expect(BROKEN);
     }
     fn remove(&mut self, key: &[u8]) -> bool {
         self.values().remove(key).expect(BROKEN).is_some()
-    }
-    fn len(&self) -> usize {
-        self.values().len().expect(BROKEN) as usize
-    }
-    fn for_each(&self, visit: &mut dyn FnMut(&[u8], &[u8])) {
-        for item in self.values().iter().expect(BROKEN) {
-            let (key, value) = item.expect(BROKEN);
-            visit(key.value(), value.value());
-        }
     }
     fn pairs(&self) -> Result<Pairs, BoxError> {
         if self.entries > 0 {
@@ -287,20 +338,20 @@ impl Storage for Disk {
         open.open_table(VALUES).expect(BROKEN);
     }
     fn applied(&self) -> u64 {
-        let reading = self.database.begin_read().expect(BROKEN);
-        let table = reading.open_table(APPLIED).expect(BROKEN);
-        table.get(()).expect(BROKEN).map_or(0, |index| index.value())
+        self.synced
     }
     fn set_applied(&mut self, index: u64) {
-        let open = self.open.as_ref().expect(BROKEN);
-        open.open_table(APPLIED).expect(BROKEN).insert((), index).expect(BROKEN);
-        self.entries += 1;
-        if self.entries >= ENTRIES_PER_TRANSACTION {
-            self.commit();
+        (self.applied, self.entries) = (index, self.entries + 1);
+    }
+    fn publish(&mut self) {
+        match self.entries < ENTRIES_PER_SYNC {
+            true => self.commit(Durability::None),
+            false => _ = self.sync(),
         }
     }
     fn sync(&mut self) -> bool {
-        self.commit();
+        self.commit(Durability::Immediate);
+        (self.synced, self.entries) = (self.applied, 0);
         true
     }
 }

@@ -46,6 +46,13 @@ class Driver:
         commands = {name: _signature(getattr(self._state, name)) for name in names}
         return {"class_name": cls.__name__, "commands": commands}
 
+    def has_end_batch(self) -> bool:
+        cls = type(self._state)
+        return cls.end_batch is not Replicated.end_batch and kind_of(cls, "end_batch") is None
+
+    def end_batch(self, index: int) -> None:
+        self._state.end_batch(index)
+
     def has_on_tick(self) -> bool:
         return type(self._state).on_tick is not Replicated.on_tick
 

@@ -79,6 +79,13 @@ class Replicated:
     def on_tick(self, time: float, index: int) -> None:
         """Called with the cluster time in seconds, each second or at the interval of `tick_ms`."""
 
+    def end_batch(self, index: int) -> None:
+        """Called after the entries up to `index`, before their replies and before any query.
+
+        A state in a database commits its transaction here. The nodes have different batches, so
+        the state must not depend on them. Any exception stops the node.
+        """
+
     def snapshot(self) -> bytes:
         """Saves the state. Define it and `restore` if JSON cannot keep the attributes."""
         if any(vars(cls).get("__slots__") for cls in type(self).__mro__ if cls is not Replicated):

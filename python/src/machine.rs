@@ -26,6 +26,7 @@ pub struct PythonClass {
     validator: CommandValidator<MethodCall>,
     /// `None` if the class has no `on_tick`, or the config has regular ticks.
     next_tick: Option<Duration>,
+    has_end_batch: bool,
 }
 
 impl PythonClass {
@@ -38,7 +39,14 @@ impl PythonClass {
             });
             let has_hook: bool = driver.call_method0(py, "has_on_tick")?.extract(py)?;
             let next_tick = (has_hook && !has_regular_ticks).then_some(Duration::ZERO);
-            Ok(PythonClass { apply: driver.getattr(py, "apply")?, driver, validator, next_tick })
+            let has_end_batch = driver.call_method0(py, "has_end_batch")?.extract(py)?;
+            Ok(PythonClass {
+                apply: driver.getattr(py, "apply")?,
+                driver,
+                validator,
+                next_tick,
+                has_end_batch,
+            })
         };
         Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
     }
@@ -152,6 +160,13 @@ impl Replicated for PythonClass {
 
     fn next_tick(&self) -> Option<Duration> {
         self.next_tick
+    }
+
+    fn end_batch(&mut self, index: u64) -> Result<(), BoxError> {
+        if self.has_end_batch {
+            self.call::<Option<String>>("end_batch", (index,))?;
+        }
+        Ok(())
     }
 
     fn digest(&self) -> Option<u64> {

@@ -394,3 +394,36 @@ def test_a_node_that_differs_refuses_requests() -> None:
             with pytest.raises(RequestError, match="differs"):
                 call().wait()
         assert Client(first).read().wait() == 1
+
+
+def test_a_batch_is_committed_before_its_replies_and_a_failed_commit_stops_the_node(tmp_path):
+    class Rows(Replicated):
+        def __init__(self):
+            self.db = sqlite3.connect(tmp_path / "rows", check_same_thread=False)
+            self.db.execute("create table if not exists rows (value)")
+
+        @command
+        def insert(self, value):
+            self.db.execute("insert into rows values (?)", [value])
+
+        def end_batch(self, index):
+            if self.db.execute("select 1 from rows where value < 0").fetchone():
+                raise ValueError("a negative row")
+            self.db.commit()
+
+        def snapshot(self):
+            return json.dumps(self.db.execute("select value from rows").fetchall()).encode()
+
+        def restore(self, snapshot):
+            self.db.execute("delete from rows")
+            self.db.executemany("insert into rows values (?)", json.loads(snapshot))
+
+    with RaftNode(Config.local(["a"]), "a", Rows) as node:
+        rows = Client(node)
+        [rows.insert(value) for value in range(500)][-1].wait()
+        with contextlib.closing(sqlite3.connect(tmp_path / "rows")) as other:
+            assert other.execute("select count(*) from rows").fetchone() == (500,)
+        with pytest.raises(RequestError):
+            rows.insert(-1).wait()
+        with pytest.raises(RequestError, match="a negative row"):
+            rows.insert(1).wait()

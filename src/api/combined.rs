@@ -133,6 +133,10 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         0
     }
 
+    fn end_batch(&mut self, index: u64) -> Result<(), BoxError> {
+        self.active_parts().try_for_each(|part| part.end_batch(index))
+    }
+
     fn persist(&mut self, _: u64) -> Result<bool, BoxError> {
         Ok(false)
     }

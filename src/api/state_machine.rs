@@ -402,6 +402,26 @@ pub trait StateMachine: Any + Send {
         None
     }
 
+    /// Ends a batch of entries, the last of which has this index. By default, does nothing.
+    ///
+    /// A state in a database starts a transaction with its first change, and commits it here, together with
+    /// the index. So many commands share one commit. The node calls this function before it sends any reply
+    /// of the batch, and before each query, snapshot, digest or call of `persist`. The commit needs no
+    /// sync, because the log is kept until `persist`.
+    ///
+    /// A batch has the entries that are committed already, and ends after about 20 ms at the latest. The
+    /// nodes have different batches, so the state must not depend on them. [`on_commit`](crate::Config::on_commit)
+    /// runs before the end of its batch.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the node. After its next start, it applies the entries that are missing. If `apply`
+    /// fails, its batch does not end, but the earlier commands get their replies from the stopping node.
+    fn end_batch(&mut self, index: u64) -> Result<(), BoxError> {
+        let _ = index;
+        Ok(())
+    }
+
     /// Makes the current state durable, for a state machine with its own persistent storage.
     /// Returns `true` if the state is durable. By default, does nothing and returns `false`.
     ///

@@ -244,7 +244,7 @@ impl Applier {
     ) -> Result<ApplyResult, ApplyJob> {
         match &mut self.mode {
             ApplyMode::Here { replica, outcomes } => {
-                let continues = |_: &_, _: &mut _, _| true;
+                let continues = |_: &mut _, _: &mut _, _| true;
                 let outcomes = std::mem::take(outcomes);
                 let queries = &mut std::mem::take(&mut job.queries);
                 let result =
@@ -302,7 +302,7 @@ impl Applier {
 pub(crate) fn perform(
     replica: &mut ReplicatedState,
     job: &mut ApplyJob,
-    continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
+    continues: impl FnMut(&mut ReplicatedState, &mut UnreportedResults, bool) -> bool,
     has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut queries = std::mem::take(&mut job.queries);
@@ -318,6 +318,16 @@ pub(crate) fn perform(
     result
 }
 
+/// Returns the end of a job whose batch has not ended. It has no replies, because their changes are missing.
+fn failed(replica: &ReplicatedState) -> ApplyResult {
+    let failure = replica.machine.failure().map(str::to_string);
+    ApplyResult {
+        is_finished: true,
+        failure,
+        ..ApplyResult::so_far(replica, UnreportedResults::default())
+    }
+}
+
 /// Performs a job with the given entries and queries, and appends to `outcomes`. See `perform`.
 fn perform_with<'a>(
     replica: &mut ReplicatedState,
@@ -325,7 +335,7 @@ fn perform_with<'a>(
     entries: impl Iterator<Item = (Index, &'a LogEntry)>,
     queries: &mut Vec<(u64, StateQuery)>,
     outcomes: Vec<SessionOutcome>,
-    mut continues: impl FnMut(&ReplicatedState, &mut UnreportedResults, bool) -> bool,
+    mut continues: impl FnMut(&mut ReplicatedState, &mut UnreportedResults, bool) -> bool,
     mut has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut results = UnreportedResults { outcomes, query_results: Vec::new() };
@@ -356,9 +366,16 @@ fn perform_with<'a>(
             replica.machine.on_liveness_change(change);
         }
         replica.machine.follow_next_tick(index);
-        if !continues(replica, &mut results, false) {
+        let is_interrupted = !continues(replica, &mut results, false);
+        if is_interrupted && replica.machine.end_batch(index) {
             return None;
         }
+        if replica.machine.failure().is_some() {
+            return Some(failed(replica));
+        }
+    }
+    if !replica.machine.end_batch(replica.applied()) {
+        return Some(failed(replica));
     }
     replica.machine.read_next_tick(replica.applied());
     // A state machine that was ahead of the log at the start could not persist its state earlier.
@@ -562,7 +579,7 @@ mod tests {
     /// Like `calls`, but includes reports and `persist`, and also returns the result of the job.
     fn perform_job(applied: u64) -> (Vec<String>, ApplyResult) {
         let (mut replica, mut job, lines) = prepare_job(applied);
-        let continues = |_: &_, _: &mut _, must_report: bool| {
+        let continues = |_: &mut _, _: &mut _, must_report: bool| {
             lines.lock().expect("not poisoned").extend(must_report.then(|| "report".to_string()));
             true
         };
@@ -605,7 +622,7 @@ mod tests {
             job.queries =
                 (1..=3).map(|number| (number, StateQuery::Id("id".to_string()))).collect();
             let (mut checks_left, mut first) = (checks, UnreportedResults::default());
-            let continues = |_: &_, results: &mut _, _| {
+            let continues = |_: &mut _, results: &mut _, _| {
                 checks_left -= 1;
                 if checks_left == 0 {
                     first = std::mem::take(results);

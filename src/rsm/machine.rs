@@ -69,6 +69,8 @@ pub(crate) struct MachineHost {
     /// Whether this node has warned that `persist` does not store its index.
     has_warned_of_persist: bool,
     tick_requests: TickRequests,
+    /// Whether it has received an entry since the last `end_batch`.
+    is_in_batch: bool,
     /// Whether it has applied a command of an extension.
     has_extension: bool,
     extension_bytes: Option<u64>,
@@ -99,6 +101,7 @@ impl MachineHost {
             codec_failures: 0,
             has_warned_of_persist: false,
             tick_requests: TickRequests::default(),
+            is_in_batch: false,
             has_extension: false,
             extension_bytes: None,
             changed: Vec::new(),
@@ -166,6 +169,7 @@ impl MachineHost {
         let Some(machine) = &mut self.machine else { return Ok(Some(Output::Json(Value::Null))) };
         let call = self.monitor.enter(Callback::Apply, entry.index);
         let error = if entry.index > self.contains.0 {
+            self.is_in_batch = true;
             match machine.apply_entry(entry, Internal(())) {
                 Ok(output) => {
                     self.codec_failures += u64::from(matches!(output, Output::Error(_)));
@@ -184,6 +188,20 @@ impl MachineHost {
         };
         drop(call);
         Err(self.on_apply_error(&error, entry.index, is_checked))
+    }
+
+    /// Ends the batch up to this entry, if there is one. Returns whether the node may continue.
+    pub(crate) fn end_batch(&mut self, applied: Index) -> bool {
+        if let Some(machine) = &mut self.machine
+            && self.failure.is_none()
+            && std::mem::take(&mut self.is_in_batch)
+        {
+            let _call = self.monitor.enter(Callback::EndBatch, applied.0);
+            let describe =
+                |error| format!("{} failed at entry {applied}: {error:#}", Callback::EndBatch);
+            self.failure = machine.end_batch(applied.0).err().map(describe);
+        }
+        self.failure.is_none()
     }
 
     /// Skips a command if it cannot be decoded and no node has checked it. Any other error stops this
@@ -239,6 +257,7 @@ impl MachineHost {
     ) {
         if let Some(machine) = self.machine.as_mut().filter(|_| index > self.contains) {
             let _call = self.monitor.enter(callback, index.0);
+            self.is_in_batch = true;
             call(&mut **machine);
         }
     }
@@ -400,6 +419,11 @@ impl MachineHost {
         for (number, query) in self.watches.take(topics) {
             results.extend(self.watch(number, &query, at).map(|result| (number, result)));
         }
+    }
+
+    /// Returns the state machine for a read outside of a job, unless it has failed.
+    pub(crate) fn readable(&self) -> Option<&dyn StateMachine> {
+        self.machine.as_deref().filter(|_| self.failure.is_none() && !self.is_in_batch)
     }
 
     /// Lets a function read the state machine. Returns `None` if the function has no answer yet. The

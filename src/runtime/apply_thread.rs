@@ -22,12 +22,13 @@ use parking_lot::Mutex;
 
 use crate::api::error::Error;
 use crate::api::reply::RequestResult;
+use crate::api::state_machine::StateMachine;
 use crate::engine::{
     self, ApplyJob, ApplyResult, Hashed, JOB_QUERIES_US, PendingSnapshot, SnapshotFailure,
     SnapshotRequest, UnreportedResults,
 };
 use crate::rsm::{MachineDigest, ReplicatedState};
-use crate::runtime::mailbox::{Mailbox, NodeInput};
+use crate::runtime::mailbox::{LockedState, Mailbox, NodeInput};
 use crate::storage::{OsFiles, SnapshotWriter, failed_commands};
 use crate::threads::callback_guard::{self, Callback, CallbackInProgress, CallbackMonitor};
 use crate::threads::program_log::MACHINE_THREAD;
@@ -82,6 +83,7 @@ pub(super) struct ApplyThread {
     inline_paused_until: Time,
     /// The last entry that the state machine had applied before this start.
     machine_index: u64,
+    mailbox: Arc<Mailbox>,
 }
 
 impl ApplyThread {
@@ -100,6 +102,7 @@ impl ApplyThread {
         let machine_index = rsm.machine.contains().0;
         let thread_worker = Worker::new(rsm, snapshot_writer, &should_stop);
         let worker = Arc::downgrade(&thread_worker);
+        *mailbox.state.write() = Some(worker.clone() as Weak<dyn LockedState>);
         let thread_main = move || {
             // The state machine is dropped before the guard, because its destructor is user code,
             // too.
@@ -122,6 +125,7 @@ impl ApplyThread {
             inline_limit,
             inline_paused_until: Time(0),
             machine_index,
+            mailbox: Arc::clone(mailbox),
         })
     }
 
@@ -148,7 +152,10 @@ impl ApplyThread {
         now: Time,
     ) -> Result<Option<u64>, ThreadEnded> {
         let worker = self.worker.upgrade().ok_or(ThreadEnded)?;
-        let end = worker.lock().perform(mailbox, &mut job, self.inline_limit, || {});
+        // The event loop must not wait for a reader in another thread.
+        let Some(mut locked) = worker.try_lock() else { return self.send(job).map(|()| None) };
+        let end = locked.perform(mailbox, &mut job, self.inline_limit, || {});
+        drop(locked);
         // If the remaining work panics, the thread must be the last owner of the state machine.
         drop(worker);
         match end {
@@ -185,7 +192,7 @@ impl ApplyThread {
         let request = {
             let worker = self.worker.upgrade()?;
             let worker = worker.lock();
-            (!worker.has_panicked).then(|| request(&worker.rsm))??
+            (!worker.has_failed).then(|| request(&worker.rsm))??
         };
         let (sender, snapshot) = crossbeam_channel::bounded(1);
         self.tasks.as_ref()?.send(Task::Save(Box::new(request), sender)).ok()?;
@@ -204,6 +211,8 @@ impl ApplyThread {
 impl Drop for ApplyThread {
     fn drop(&mut self) {
         self.should_stop.store(true, Ordering::Relaxed);
+        // This waits for the readers, so that none of them keeps the state machine after the stop.
+        *self.mailbox.state.write() = None;
         drop(self.tasks.take());
         let _ = self.thread.take().map(JoinHandle::join);
     }
@@ -278,8 +287,15 @@ struct Worker {
     rsm: ReplicatedState,
     snapshot_writer: Option<SnapshotWriter<OsFiles>>,
     should_stop: Arc<AtomicBool>,
-    /// Whether a callback has panicked, so that the state may be inconsistent.
-    has_panicked: bool,
+    /// Whether a callback has panicked or a job has failed, so that the state may be inconsistent.
+    has_failed: bool,
+}
+
+impl LockedState for Mutex<Worker> {
+    fn read(&self, function: &mut dyn FnMut(&dyn StateMachine)) {
+        let worker = self.lock();
+        worker.rsm.machine.readable().into_iter().filter(|_| !worker.has_failed).for_each(function);
+    }
 }
 
 enum JobEnd {
@@ -304,7 +320,7 @@ impl Worker {
             rsm,
             snapshot_writer,
             should_stop,
-            has_panicked: false,
+            has_failed: false,
         }))
     }
 
@@ -331,8 +347,11 @@ impl Worker {
         }
         let (mut stopwatch, mut reported_at) = (Stopwatch::start(), Duration::ZERO);
         let mut next_report_at = REPORT_INTERVAL.min(limit);
-        let continues = |rsm: &ReplicatedState, results: &mut UnreportedResults, must_report| {
-            if must_report || stopwatch.roughly_elapsed() >= next_report_at {
+        let continues = |rsm: &mut ReplicatedState,
+                         results: &mut UnreportedResults,
+                         must_report| {
+            let is_due = must_report || stopwatch.roughly_elapsed() >= next_report_at;
+            if is_due && rsm.machine.end_batch(rsm.applied()) {
                 before_report();
                 let duration_us = (stopwatch.elapsed() - reported_at).as_micros() as u64;
                 let so_far = ApplyResult::so_far(rsm, std::mem::take(results));
@@ -365,6 +384,7 @@ impl Worker {
         };
         match outcome {
             Ok(Some(mut result)) => {
+                self.has_failed |= result.failure.is_some();
                 if rsm.machine.failure().is_some() {
                     result.failure = result.failure.map(record_failure);
                 }
@@ -400,7 +420,7 @@ impl Worker {
             Ok(None) => JobEnd::Interrupted { duration_us },
             Err(panic) => {
                 let reason = record_failure(describe(call, &*panic));
-                self.has_panicked = true;
+                self.has_failed = true;
                 JobEnd::Panicked(reason)
             }
         }

@@ -4,8 +4,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use crossbeam_channel::{Receiver, Sender};
 use futures_channel::oneshot;
@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::api::error::{Error, RequestError};
 use crate::api::recorder::Recorder;
 use crate::api::request::Request;
-use crate::api::state_machine::CommandCheck;
+use crate::api::state_machine::{CommandCheck, StateMachine};
 use crate::client::queue::{InputQueue, RequestLimiter, Responder};
 use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::runtime::published::Published;
@@ -92,6 +92,12 @@ pub(crate) enum RunState {
     Stopping = 4,
 }
 
+/// The state machine of a running node.
+pub(crate) trait LockedState: Send + Sync {
+    /// Waits for the end of the current job, and calls the function unless the state machine has failed.
+    fn read(&self, function: &mut dyn FnMut(&dyn StateMachine));
+}
+
 /// The data that a `RaftNode` shares with its threads.
 pub(crate) struct Mailbox {
     pub(crate) name: String,
@@ -106,6 +112,8 @@ pub(crate) struct Mailbox {
     pub(crate) published: PlainMutex<Published>,
     /// The check of the current state machine for new commands.
     pub(crate) command_check: RwLock<Option<CommandCheck>>,
+    /// A reader keeps this locked.
+    pub(crate) state: RwLock<Option<Weak<dyn LockedState>>>,
     failure: Mutex<Option<String>>,
     /// Why the running node has no event loop at the moment.
     unavailable: Mutex<Option<String>>,
@@ -137,6 +145,7 @@ impl Mailbox {
             recorder: Arc::new(Recorder::new(directory)),
             published: PlainMutex::new(Published::empty()),
             command_check: RwLock::new(None),
+            state: RwLock::new(None),
             failure: Mutex::new(None),
             unavailable: Mutex::new(None),
             is_unavailable: AtomicBool::new(false),

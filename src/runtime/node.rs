@@ -313,7 +313,11 @@ impl RaftNode {
     /// members. Never blocks and does not contact other nodes, so the status may be outdated. For a
     /// linearizable read, use [`Request::query`]. See [`Status`] for an example.
     pub fn check_committed_entry(&self) -> Status {
-        self.inner.access().status()
+        self.access().status()
+    }
+
+    pub(super) fn access(&self) -> NodeAccess<'_> {
+        self.inner.access()
     }
 }
 

@@ -18,6 +18,8 @@ pub(crate) struct Published {
     pub(crate) cluster: Option<ClusterId>,
     /// The node id of `Status::voted_for`.
     pub(crate) vote: Option<NodeId>,
+    /// See `Engine::is_readable`.
+    pub(crate) is_readable: bool,
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +57,7 @@ impl Published {
             moments: Moments::default(),
             cluster: None,
             vote: None,
+            is_readable: false,
         }
     }
 

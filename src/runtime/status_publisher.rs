@@ -69,7 +69,8 @@ impl<'a> StatusPublisher<'a> {
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
         let mut published = self.mailbox.published.lock();
         published.publish_entry(engine.newest());
-        let Published { status, moments, cluster, vote: published_vote } = &mut *published;
+        published.is_readable = engine.is_readable();
+        let Published { status, moments, cluster, vote: published_vote, .. } = &mut *published;
         moments.quorum_at = view.quorum_at(now).map(moment);
         let (commit_index, last_index) = (view.commit_index().0, view.last_index().0);
         if !engine.waits_for_commit() {

@@ -510,13 +510,17 @@ impl StateMachine for RecordingStateMachine {
         // state can be newer than the last snapshot.
         // Pending errors are kept for the calls of the node.
         if entry.index.is_multiple_of(OWN_SAVE_INTERVAL) && self.errors.count() == 0 {
-            let _ = self.persist(entry.index);
+            let _ = self.end_batch(entry.index).and_then(|()| self.persist(entry.index));
         }
         value
     }
 
     fn apply_entry(&mut self, entry: &Entry, _: Internal) -> Result<Output, BoxError> {
         Ok(Output::Json(self.apply(entry)))
+    }
+
+    fn end_batch(&mut self, index: u64) -> Result<(), BoxError> {
+        self.machine.end_batch(index)
     }
 
     /// Invalid commands must reach `apply`, which reports them.

@@ -21,6 +21,8 @@ use crate::api::watch::{Topic, Watch};
 pub(super) struct KvMachine {
     cells: BTreeMap<String, Value>,
     constant: String,
+    /// Whether it has applied a command since the last `end_batch`.
+    is_in_batch: bool,
 }
 
 impl KvMachine {
@@ -33,6 +35,7 @@ impl KvMachine {
 
 impl StateMachine for KvMachine {
     fn apply(&mut self, entry: &Entry) -> Value {
+        self.is_in_batch = true;
         let value = entry.value();
         let cell = value[1].as_str().unwrap_or_default().to_string();
         let previous = self.cells.get(&cell).cloned().unwrap_or(Value::Null);
@@ -48,7 +51,13 @@ impl StateMachine for KvMachine {
         previous
     }
 
+    fn end_batch(&mut self, _: u64) -> Result<(), BoxError> {
+        self.is_in_batch = false;
+        Ok(())
+    }
+
     fn query(&self, query: &Value) -> Value {
+        assert!(!self.is_in_batch, "a query has come before the end of a batch");
         let cell = query[1].as_str().unwrap_or_default();
         self.cells.get(cell).cloned().unwrap_or(Value::Null)
     }
@@ -63,6 +72,7 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        assert!(!self.is_in_batch, "a snapshot has come before the end of a batch");
         Ok(serde_json::to_vec(&(&self.cells, &self.constant))?)
     }
 

@@ -33,9 +33,10 @@ pub(crate) enum Callback {
     Restore,
     OnCommit,
     Digest,
+    EndBatch,
 }
 
-const CALLBACKS: [Callback; 12] = [
+const CALLBACKS: [Callback; 13] = [
     Callback::Other,
     Callback::Apply,
     Callback::LivenessChange,
@@ -48,6 +49,7 @@ const CALLBACKS: [Callback; 12] = [
     Callback::Restore,
     Callback::OnCommit,
     Callback::Digest,
+    Callback::EndBatch,
 ];
 
 impl fmt::Display for Callback {
@@ -64,6 +66,7 @@ impl fmt::Display for Callback {
             Callback::Persist => "StateMachine::persist",
             Callback::Restore => "StateMachine::restore",
             Callback::Digest => "StateMachine::digest",
+            Callback::EndBatch => "StateMachine::end_batch",
             Callback::OnCommit => "the on_commit callback",
         })
     }

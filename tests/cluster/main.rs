@@ -5,6 +5,7 @@ mod common;
 
 mod addresses;
 mod api;
+mod batches;
 #[cfg(feature = "shared")]
 mod claims;
 mod comparisons;

@@ -53,7 +53,7 @@ use crate::answers::ANSWERS;
 use crate::processes::{Cluster, NAMES, Node, wait_until};
 use crate::resp::Pipeline;
 use crate::set_on_drop::SetOnDrop;
-use crate::store::{Commands, Disk, Memory, Storage, Store};
+use crate::store::{Commands, Disk, Memory, Storage, Store, open_database};
 use crate::temp_dir::TempDir;
 
 #[test]
@@ -418,7 +418,11 @@ fn no_acknowledged_increment_is_lost_after_killing_the_leader_and_then_all_nodes
 #[test]
 fn restored_store_contains_exactly_the_snapshot() {
     let folder = TempDir::new();
-    let open = || Store::new(Box::new(Disk::open(&folder.path().join("a.redb")).unwrap()));
+    let open = || {
+        Store::new(Box::new(
+            open_database(&folder.path().join("a.redb")).and_then(Disk::new).unwrap(),
+        ))
+    };
     let apply = |store: &mut Store, index, commands: &str| {
         let pipeline = Pipeline::parse(commands.as_bytes());
         let entry = Entry::new(index, 1, &()).unwrap();
@@ -550,7 +554,7 @@ fn commands_that_need_only_keys_count_the_values_as_work() {
 fn database_needs_no_full_repair_after_a_kill() {
     let folder = TempDir::new();
     let [path, copy] = ["a.redb", "copy.redb"].map(|name| folder.path().join(name));
-    let mut disk = Disk::open(&path).unwrap();
+    let mut disk = open_database(&path).and_then(Disk::new).unwrap();
     disk.set(b"a", b"1");
     disk.sync();
     // The copy is in the state in which a killed process leaves the database.

@@ -7,7 +7,7 @@ use redis_protocol::resp2::types::OwnedFrame as Frame;
 
 use crate::program::has_passed_in_own_process;
 use crate::resp::Pipeline;
-use crate::store::{Commands, Disk, Storage, Store};
+use crate::store::{Commands, Disk, Storage, Store, open_database};
 use crate::temp_dir::TempDir;
 
 const STATE_MB: usize = 100;
@@ -21,14 +21,15 @@ fn snapshots_of_a_database_are_never_whole_in_memory() {
     let folder = TempDir::new();
     let path = |name: &str| folder.path().join(name);
     let value = vec![7; 100_000];
-    let mut disk = Disk::open(&path("a.redb")).unwrap();
+    let mut disk = open_database(&path("a.redb")).and_then(Disk::new).unwrap();
     (0..10 * STATE_MB).for_each(|number| disk.set(&number.to_le_bytes(), &value));
     let mut store = Store::new(Box::new(disk));
     assert!(store.persist(5).unwrap());
     store.state_view().unwrap()(&mut fs::File::create(path("snapshot")).unwrap()).unwrap();
     drop(store);
 
-    let mut store = Store::new(Box::new(Disk::open(&path("b.redb")).unwrap()));
+    let mut store =
+        Store::new(Box::new(open_database(&path("b.redb")).and_then(Disk::new).unwrap()));
     store.load_snapshot_from(&mut fs::File::open(path("snapshot")).unwrap()).unwrap();
     assert!(store.persist(5).unwrap());
     let size = store.read(&Commands(Pipeline::parse(b"DBSIZE\r\n").commands));
@@ -45,7 +46,7 @@ fn snapshots_of_a_database_are_never_whole_in_memory() {
 fn a_restore_over_many_keys_needs_little_disk_space() {
     let folder = TempDir::new();
     let path = folder.path().join("a.redb");
-    let mut disk = Disk::open(&path).unwrap();
+    let mut disk = open_database(&path).and_then(Disk::new).unwrap();
     (0..3_000_u32).for_each(|number| disk.set(&number.to_le_bytes(), b"value"));
     let mut store = Store::new(Box::new(disk));
     assert!(store.persist(5).unwrap());

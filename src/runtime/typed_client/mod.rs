@@ -19,11 +19,13 @@ use crate::api::request::Request;
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
 use crate::client::{Handle, PendingReply, Tracking, WriteKind};
+use crate::runtime::clock::Moment;
 use crate::runtime::node::RaftNode;
 use crate::runtime::remote::Remote;
+use crate::threads::callback_guard;
 use crate::types::encoding::content::without_values;
 
-use self::reader::{ReadGuard, TypedReader};
+use self::reader::{ReadGuard, TypedReader, part_of};
 
 const TRACKING: Tracking = Tracking::Write(&WriteKind::COMMAND);
 
@@ -150,6 +152,73 @@ impl<M: StateMachine> Client<M> {
         read: impl FnOnce(&M) -> R + Send + 'static,
     ) -> PendingReply<(R, Option<Duration>)> {
         self.read(read, true, |answer, age| (answer, age))
+    }
+
+    /// Like [`local`](Client::local), but runs the function in the calling thread, which is much faster. It
+    /// can borrow, and its panic is that of the caller.
+    ///
+    /// The call blocks while the node applies a batch or runs another read, and delays the next batch. So
+    /// the function must be short. For a long read, see [`catch_up`](Client::catch_up).
+    ///
+    /// ```
+    /// # use kontiki::{Client, Config, Entry, Fatal, RaftNode, Replicated};
+    /// # #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Words(Vec<String>);
+    /// # impl Replicated for Words {
+    /// #     type Command = String;
+    /// #     type Reply = ();
+    /// #     fn apply(&mut self, word: String, _: &Entry) -> Result<(), Fatal> {
+    /// #         self.0.push(word);
+    /// #         Ok(())
+    /// #     }
+    /// # }
+    /// # let config = Config::local(["node0"])?.state_machine(|_| Words::default());
+    /// # let node = RaftNode::new(config, "node0")?;
+    /// # node.start()?;
+    /// # let words = Client::<Words>::new(&node);
+    /// let word = "tea".to_string();
+    /// words.command(word.clone()).wait()?;
+    /// let (is_known, _age) = words.peek(|words| words.0.contains(&word))?;
+    /// assert!(is_known);
+    /// # Ok::<(), kontiki::BoxError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Like those of `local`, and it waits in the same cases. In a callback of a node, or inside of this
+    /// function, the error is [`RequestError::InCallback`].
+    pub fn peek<R>(
+        &self,
+        read: impl FnOnce(&M) -> R,
+    ) -> Result<(R, Option<Duration>), RequestError> {
+        if self.handle.ledger().is_forked() {
+            return Err(RequestError::Forked);
+        }
+        if callback_guard::inside_node() {
+            return Err(RequestError::InCallback);
+        }
+        let (mut read, mut answer) = (Some(read), None);
+        loop {
+            let fresh_at = self.endpoint.access().peek(&mut |machine| {
+                let _guard = callback_guard::enter();
+                answer = part_of(machine).and_then(|state| Some(read.take()?(state)));
+            });
+            if let Some(answer) = answer.take() {
+                return Ok((answer, fresh_at.map(|at| Moment::now().since(at))));
+            }
+            // This has the reason, or waits until the state can be read.
+            self.local(|_| ()).wait()?;
+        }
+    }
+
+    /// Waits until this node has applied everything that was committed before the call, and has
+    /// [ended its batch](StateMachine::end_batch). Returns the last applied index.
+    ///
+    /// A state in a database can then be read with a connection of your own, for as long as you like. This
+    /// read is linearizable, and delays no command. The example `kv` does this.
+    pub fn catch_up(&self) -> PendingReply<u64> {
+        let request = Request::read_with(TypedReader::new(|_: &M| Some(())), false);
+        self.handle.call(request, TRACKING, |reply| Ok(reply.index))
     }
 
     /// Waits until this function returns an answer. Use it instead of repeated queries, for example

@@ -18,6 +18,12 @@ use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
 use crate::threads::callback_guard::{self, drop_without_panic};
 
+/// Returns the state machine, or its part of this type.
+pub(super) fn part_of<M: StateMachine>(machine: &dyn StateMachine) -> Option<&M> {
+    let part = || machine.parts(Internal(())).into_iter().find_map(|it| it.downcast_ref());
+    (machine as &dyn Any).downcast_ref().or_else(part)
+}
+
 /// A function that reads a state machine of the type `M`, and its answer.
 pub(super) struct TypedReader<M, F, R> {
     /// It is locked during a call.
@@ -80,9 +86,7 @@ where
     R: Send,
 {
     fn read(&self, state_machine: &dyn StateMachine) -> bool {
-        let part =
-            || state_machine.parts(Internal(())).into_iter().find_map(|it| it.downcast_ref());
-        let state = (state_machine as &dyn Any).downcast_ref().or_else(part);
+        let state = part_of(state_machine);
         // Without an answer, the client reports the wrong type.
         let is_done = state.is_none_or(|state| self.call(state));
         if self.is_abandoned() {

@@ -14,7 +14,7 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 
 use super::store::{Snapshot, Types, Vote};
 use super::{Raft, Transport};
@@ -32,10 +32,7 @@ impl Memory {
 
 impl Transport for Memory {
     const NAME: &'static str = "openraft/memory";
-
-    fn runtime() -> Builder {
-        Builder::new_current_thread()
-    }
+    const HAS_OWN_THREADS: bool = false;
 
     fn open(nodes: usize) -> Outcome<Memory> {
         Ok(Memory((0..nodes).map(|_| RwLock::new(None)).collect()))
