@@ -115,6 +115,7 @@ fn a_peek_sees_only_whole_batches_and_the_commands_that_have_a_reply() {
 #[test]
 fn a_peek_fails_where_it_would_block_or_read_no_state_of_the_cluster() {
     let (node, client, _) = single(json!({}));
+    client.command(1).wait().unwrap();
     without_deadlock("the peeks", move || {
         let (inner, age) = client.peek(|_| client.peek(|_| ())).unwrap();
         assert!(inner == Err(RequestError::InCallback) && age.is_some());
