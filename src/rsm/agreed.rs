@@ -9,13 +9,12 @@ use crate::api::entry::Entry;
 use crate::api::error::RequestError;
 use crate::api::reply::RawReply;
 use crate::types::command_number::CommandNumber;
-use crate::types::encoding::content::without_mark;
 use crate::types::encoding::output::Output;
+use crate::types::fingerprint::Fingerprint;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::operation::Command;
 
 use super::clients::{Clients, NumberCheck};
-use super::fingerprint::Fingerprint;
 use super::own_sessions::{OwnSessions, SessionOutcome};
 use super::request_ids::{HashedId, RequestIds};
 use super::sessions::{SeqCheck, SessionSlot, Sessions};
@@ -36,7 +35,7 @@ pub(super) struct CachedReply {
 enum CommandKey<'a> {
     /// Only its session remembers it.
     None,
-    Id(HashedId<'a>),
+    Id(HashedId<'a>, Option<Fingerprint>),
     Number(CommandNumber),
 }
 
@@ -280,15 +279,18 @@ impl AgreedState {
             return self.check_number(id, number, command.since);
         }
         let id = self.ids.hash(id);
-        let value = || without_mark(&payload[command.value_range.clone()]);
-        let differs = |first| first != Fingerprint::of(value());
+        let fingerprint = || command.fingerprint_in(payload);
+        let differs = |first| first != fingerprint();
         match self.ids.find_record(id) {
             Some(first) if first.fingerprint().is_some_and(differs) => {
                 IdCheck::Replied(CachedReply { value: ValueRef::ID_IN_USE, ..first.reply })
             }
             Some(first) => IdCheck::Replied(first.reply),
             None if command.since.is_some_and(|since| self.ids.is_late(since)) => IdCheck::Late,
-            None => IdCheck::New(CommandKey::Id(id)),
+            None => {
+                let fingerprint = legacy::has_fingerprints(feature_level).then(fingerprint);
+                IdCheck::New(CommandKey::Id(id, fingerprint))
+            }
         }
     }
 
@@ -333,10 +335,7 @@ impl AgreedState {
         };
         match key {
             CommandKey::None => {}
-            CommandKey::Id(id) => {
-                let entry = self.newest.as_ref().expect("a command was applied");
-                let fingerprint = legacy::has_fingerprints(entry.feature_level())
-                    .then(|| Fingerprint::of(entry.bytes()));
+            CommandKey::Id(id, fingerprint) => {
                 self.ids.remember(id, cached, fingerprint, may_use_spare_room, &mut self.values)
             }
             CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),

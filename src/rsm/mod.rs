@@ -62,8 +62,7 @@
 //! - `agreed` decides which commands are applied, and `machine` passes them to the user's code.
 //!   `ReplicatedState` connects the two. `own_sessions` reports the outcomes for this node.
 //! - `sessions`, `request_ids` and `clients` detect duplicates, and `value_cache` keeps the values
-//!   of their replies. `limits` contains their limits. `record_queue` stores the ids, and
-//!   `fingerprint` distinguishes a retry from another command with its id.
+//!   of their replies. `limits` contains their limits. `record_queue` stores the ids.
 //! - `snapshot` encodes and decodes the `AgreedState`, and `reply_encoding` its replies. Their
 //!   error is in `corrupt_snapshot`.
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
@@ -75,7 +74,6 @@ mod agreed;
 mod clients;
 mod comparison;
 mod corrupt_snapshot;
-mod fingerprint;
 mod legacy;
 mod limits;
 mod machine;

@@ -16,11 +16,11 @@ use hashbrown::HashTable;
 
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
+use crate::types::fingerprint::{FINGERPRINT_BYTES, Fingerprint};
 use crate::types::ids::Index;
 use crate::types::operation::MAX_ID_BYTES;
 
 use super::corrupt_snapshot::{CorruptSnapshot, ensure};
-use super::fingerprint::{FINGERPRINT_BYTES, Fingerprint};
 use super::record_queue::{Position, RecordQueue};
 use super::reply_encoding::{put_reply, read_reply, take_reply};
 use super::value_cache::ValueCache;
@@ -150,7 +150,7 @@ impl RequestIds {
             out.extend(fingerprint.is_some().then_some(FINGERPRINT_MARK));
             put_bytes(id.as_bytes(), out);
             put_reply(reply, out);
-            fingerprint.iter().for_each(|fingerprint| fingerprint.encode(out));
+            out.extend(fingerprint.into_iter().flat_map(Fingerprint::to_bytes));
         });
         self.tables[0].insert_unique(widen(hash), (hash, position), |(hash, _)| widen(*hash));
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
-use crate::api::request::Request;
+use crate::api::request::{Request, RequestKind};
 use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure, perform};
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
@@ -202,7 +202,12 @@ impl RunningNode {
             match input {
                 NodeEvent::Datagram(mut bytes) => _ = self.engine.datagram(&mut bytes, time),
                 NodeEvent::PortClosed(to, quote) => self.engine.port_closed(to, &quote, time),
-                NodeEvent::Request(ticket, request) => self.engine.request(ticket, request, time),
+                NodeEvent::Request(ticket, mut request) => {
+                    if let RequestKind::Command { buf } = &mut request.kind {
+                        buf.add_fingerprint();
+                    }
+                    self.engine.request(ticket, request, time);
+                }
                 NodeEvent::Written(number) => self.engine.written(number, time),
                 NodeEvent::Saved => self.engine.saved(time),
                 NodeEvent::Resolved(name, found) => self.engine.resolved(&name, found),

@@ -6,6 +6,7 @@
 //! - `ids` and `role`: terms, indexes, times, the identity of a node, and its role.
 //! - `log_entry`, `internal_entry` and `operation`: log entries and their contents.
 //! - `command_number`: the request ids that remote clients generate.
+//! - `fingerprint`: distinguishes a retry from another command with its id.
 //! - `membership`, `conf_state` and `liveness`: the members, their node ids, and which are up.
 //! - `snapshot` and `snapshot_data`: snapshots and their bytes.
 //! - `encoding`: the formats that datagrams, the log on disk and snapshots have in common.
@@ -15,6 +16,7 @@
 pub mod command_number;
 pub mod conf_state;
 pub mod encoding;
+pub mod fingerprint;
 pub mod ids;
 pub mod internal_entry;
 pub mod keyring;

@@ -9,6 +9,8 @@
 //!         10 | like 5, but checked
 //!          6 | session | seq | seq - floor | step | since | length of id | id | value, to the end
 //!          7 | like 6, but checked
+//!         11 | like 6, with the fingerprint of the value in 4 bytes after `since`
+//!         12 | like 11, but checked
 //! compare  8 | boot id, 8 bytes | number, 8 bytes
 //! digest   9 | index | node id | program version | voters | flags | digest and cost, 8 bytes each
 //! ```
@@ -19,7 +21,7 @@
 //! Old logs also contain the kinds 2 and 3, which are 5 and 6 without `step` and `since`. They are
 //! only decoded, and `rsm::legacy` has their rules.
 //!
-//! The first byte is the kind. Numbers of 8 bytes are little endian, and all others are varints
+//! The first byte is the kind. Numbers of 4 or 8 bytes are little endian, and all others are varints
 //! (`encoding::reader`). A command contains the difference between its sequence number and its
 //! floor, so a floor above the sequence number cannot be encoded. `step` is the distance to the
 //! previous command that was pending, or 0 if there was none. A request id has 1 to 256 bytes
@@ -36,6 +38,7 @@ use bytes::Bytes;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content;
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, take_varint};
+use crate::types::fingerprint::{FINGERPRINT_BYTES, Fingerprint};
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance};
 
 /// Maximum length of a request id in bytes. The minimum is 1.
@@ -51,9 +54,11 @@ const CHECKED_AND_DATED: u8 = 7;
 const COMPARE: u8 = 8;
 const DIGEST: u8 = 9;
 const CHECKED: u8 = 10;
+const FINGERPRINTED: u8 = 11;
+const CHECKED_AND_FINGERPRINTED: u8 = 12;
 
-/// Maximum length of the kind, five numbers and the length of an id.
-const MAX_HEAD_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES;
+/// Maximum length of the kind, five numbers, a fingerprint and the length of an id.
+const MAX_HEAD_BYTES: usize = 1 + 6 * MAX_VARINT_BYTES + FINGERPRINT_BYTES;
 
 /// A decoded client entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +116,8 @@ pub(crate) struct Command<'a> {
     /// An index that was committed while the request was pending. A command that arrives too long
     /// after it is refused, because its id may have been forgotten meanwhile.
     pub since: Option<Index>,
+    /// The fingerprint of the value, if the entry contains it.
+    pub fingerprint: Option<Fingerprint>,
     /// Whether the node that received the request could decode the value.
     pub is_checked: bool,
     /// Position of the request id in the encoded operation; empty without one.
@@ -143,6 +150,7 @@ impl Operation<'_> {
 #[inline(always)]
 fn is_command(kind: u8) -> bool {
     matches!(kind, COMMAND | COMMAND_WITH_ID | ORDERED | CHECKED | DATED | CHECKED_AND_DATED)
+        || matches!(kind, FINGERPRINTED | CHECKED_AND_FINGERPRINTED)
 }
 
 /// Returns the session and the sequence number of a command, or `None` for other operations.
@@ -237,14 +245,17 @@ pub(crate) fn encode_command(
     assert!(!buf.value().is_empty(), "a command has no value");
     assert!(floor <= seq, "floor {floor} is above the sequence number {seq}");
     let id_bytes = Some(buf.id().len()).filter(|bytes| *bytes > 0);
-    let (kind, count) = match id_bytes {
-        None => (if buf.is_checked() { CHECKED } else { ORDERED }, 4),
-        Some(_) => (if buf.is_checked() { CHECKED_AND_DATED } else { DATED }, 5),
+    let (unchecked, checked, count) = match (id_bytes, buf.fingerprint()) {
+        (None, _) => (ORDERED, CHECKED, 4),
+        (Some(_), None) => (DATED, CHECKED_AND_DATED, 5),
+        (Some(_), Some(_)) => (FINGERPRINTED, CHECKED_AND_FINGERPRINTED, 5),
     };
+    let kind = if buf.is_checked() { checked } else { unchecked };
     let numbers = [session.0, seq, seq - floor, step, since.0];
     let mut head = OperationHeader::new(kind, &numbers[..count]);
     if let Some(id_bytes) = id_bytes {
         assert!(id_bytes <= MAX_ID_BYTES, "the request id has {id_bytes} bytes");
+        buf.fingerprint().into_iter().flat_map(Fingerprint::to_bytes).for_each(|it| head.push(it));
         each_varint_byte(id_bytes as u64, |byte| head.push(byte));
     }
     buf.with_head(head.bytes())
@@ -319,9 +330,14 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
     let mut id = None;
     let mut id_range = 0..0;
     let since = match kind {
-        DATED | CHECKED_AND_DATED => Some(Index(take_varint(&mut rest).ok()?)),
-        _ => None,
+        COMMAND | COMMAND_WITH_ID | ORDERED | CHECKED => None,
+        _ => Some(Index(take_varint(&mut rest).ok()?)),
     };
+    let mut fingerprint = None;
+    if let FINGERPRINTED | CHECKED_AND_FINGERPRINTED = kind {
+        let (bytes, after) = rest.split_first_chunk()?;
+        (fingerprint, rest) = (Some(Fingerprint::from_bytes(*bytes)), after);
+    }
     if kind == COMMAND_WITH_ID || since.is_some() {
         let length = usize::try_from(take_varint(&mut rest).ok()?).ok()?;
         if !(1..=MAX_ID_BYTES).contains(&length) {
@@ -337,14 +353,31 @@ fn decode_command(bytes: &[u8]) -> Option<Command<'_>> {
         return None;
     }
     let value_range = bytes.len() - rest.len()..bytes.len();
-    let is_checked = matches!(kind, CHECKED | CHECKED_AND_DATED);
-    Some(Command { session, seq, floor, step, id, since, is_checked, id_range, value_range })
+    let is_checked = matches!(kind, CHECKED | CHECKED_AND_DATED | CHECKED_AND_FINGERPRINTED);
+    Some(Command {
+        session,
+        seq,
+        floor,
+        step,
+        id,
+        since,
+        fingerprint,
+        is_checked,
+        id_range,
+        value_range,
+    })
 }
 
 impl Command<'_> {
     /// Returns the sequence number of the command that must be applied before this one.
     pub fn previous(&self) -> Option<u64> {
         self.step.filter(|step| *step > 0).map(|step| self.seq - step)
+    }
+
+    /// Returns the fingerprint of the value. `bytes` is the encoded operation.
+    pub fn fingerprint_in(&self, bytes: &[u8]) -> Fingerprint {
+        let value = &bytes[self.value_range.clone()];
+        self.fingerprint.unwrap_or_else(|| Fingerprint::of(content::without_mark(value)))
     }
 
     /// Returns a copy of the value and the id. `bytes` is the encoded operation.
@@ -355,6 +388,7 @@ impl Command<'_> {
         if self.is_checked {
             buf.set_checked();
         }
+        buf.set_fingerprint(self.fingerprint);
         buf
     }
 }
@@ -432,11 +466,25 @@ mod tests {
     }
 
     #[test]
+    fn a_command_with_a_fingerprint_has_the_documented_format() {
+        let mut buf = CommandBuf::with_id("a", b"7");
+        buf.set_fingerprint(Some(Fingerprint::from_bytes([4, 3, 2, 1])));
+        for kind in [11, 12] {
+            let position = Position { step: 1, since: Index(9) };
+            let bytes = encode_command(buf.clone(), Index(1), 2, 2, position);
+            assert_eq!(bytes[..], [kind, 1, 2, 0, 1, 9, 4, 3, 2, 1, 1, b'a', b'7']);
+            assert_eq!(decoded(&bytes).fingerprint_in(&bytes).to_bytes(), [4, 3, 2, 1]);
+            check_unique_encoding(&bytes);
+            buf.set_checked();
+        }
+    }
+
+    #[test]
     fn invalid_encodings_are_rejected() {
         let cases: [(&str, &[u8]); 18] = [
             ("no bytes", &[]),
             ("kind 0", &[0]),
-            ("an unknown kind", &[11, 1, 1]),
+            ("an unknown kind", &[13, 1, 1]),
             ("a predecessor below 0", &[5, 1, 1, 0, 2, b'7']),
             ("a truncated open", &[1, 1, 0, 0, 0, 0, 0, 0, 0, 1]),
             (
@@ -513,7 +561,7 @@ mod tests {
         /// No input causes a panic, and each decoded operation has one encoding.
         #[test]
         fn each_operation_has_one_encoding(
-            kind in 0..12u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
+            kind in 0..14u8, tail in proptest::collection::vec(prop_oneof![0..4u8, any::<u8>()], 0..40),
         ) {
             let mut bytes = vec![kind];
             bytes.extend(tail);

@@ -15,13 +15,16 @@ use std::thread::LocalKey;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::types::command_number::CommandNumber;
+use crate::types::fingerprint::Fingerprint;
+
 use super::content::{BYTES_MARK, without_mark};
 
 /// Number of free bytes in front of the value. If the head of the operation is longer, which is
 /// rare, head and value are copied.
 const HEADROOM_BYTES: usize = 16;
 /// The same in front of a request id, whose head has more fields.
-const ID_HEADROOM_BYTES: usize = 20;
+const ID_HEADROOM_BYTES: usize = 24;
 /// Maximum length of a shared chunk in bytes.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Longer commands have their own memory.
@@ -77,7 +80,7 @@ fn concat<const N: usize>(chunk: &'static LocalKey<RefCell<Chunk>>, parts: [&[u8
 
 /// The value of a command (`encoding::content`) and its request id, with free space in front of them.
 /// So that requests stay small, the free space starts with the flag `is_checked`, the length of
-/// the id and the feature level.
+/// the id, the feature level and the optional fingerprint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandBuf(BytesMut);
 
@@ -139,6 +142,26 @@ impl CommandBuf {
     #[inline]
     pub(crate) fn feature_level(&self) -> u32 {
         u32::from_le_bytes(self.0[3..7].try_into().expect("four bytes"))
+    }
+
+    /// Computes the fingerprint of the value if the program has given it an id.
+    #[inline]
+    pub(crate) fn add_fingerprint(&mut self) {
+        let is_of_program = |id| CommandNumber::parse(id).is_none();
+        if !self.id().is_empty() && str::from_utf8(self.id()).is_ok_and(is_of_program) {
+            self.set_fingerprint(Some(Fingerprint::of(without_mark(self.value()))));
+        }
+    }
+
+    pub(crate) fn set_fingerprint(&mut self, fingerprint: Option<Fingerprint>) {
+        self.0[7] = fingerprint.is_some().into();
+        self.0[8..12].copy_from_slice(&fingerprint.map_or([0; _], Fingerprint::to_bytes));
+    }
+
+    #[inline]
+    pub(crate) fn fingerprint(&self) -> Option<Fingerprint> {
+        let bytes = self.0[8..12].try_into().expect("four bytes");
+        (self.0[7] == 1).then(|| Fingerprint::from_bytes(bytes))
     }
 
     /// Returns the number of bytes that the client has passed, without the mark in front of them.

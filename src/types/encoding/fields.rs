@@ -1,7 +1,7 @@
 //! Decodes the JSON of a command, and refuses the fields that its type does not know. Serde would drop
 //! them, so an old version of a program would apply another command than the new one.
 //!
-//! `serde_ignored` sees each dropped field of a plain type (`plain`). In other types, serde drops them
+//! The module `ignored` sees each dropped field of a plain type (`plain`). In other types, serde drops them
 //! from a copy of the input. So a field is a *suspect* if the decoded command writes its name less often
 //! than the input has it. A suspect may also be an alias, or have `skip_serializing`. It is unknown only
 //! if it can be repeated, with a number and with a text, and neither changes the command.
@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Error, Map, Result, Value, json};
 
+use super::ignored::deserialize_all;
 use super::plain::is_plain;
 use super::shape::{Ordered, inspect};
 
@@ -25,9 +26,8 @@ const PLACEHOLDER: &str = "\0kontiki.suspect\0";
 /// Fails if the JSON is no `T`, or has a field that `T` does not know.
 pub(crate) fn decode_all<T: Serialize + DeserializeOwned>(json: &str) -> Result<T> {
     if is_plain::<T>() {
-        let (mut parser, mut is_complete) = (serde_json::Deserializer::from_str(json), true);
-        let command = serde_ignored::deserialize(&mut parser, |_| is_complete = false)?;
-        if is_complete {
+        let mut parser = serde_json::Deserializer::from_str(json);
+        if let Some(command) = deserialize_all(&mut parser)? {
             return parser.end().map(|()| command);
         }
     }

@@ -4,7 +4,7 @@
 //! - `command_buf` contains the value of a command, with room for its header.
 //! - `json` encodes requests and replies, and `state` the state of a typed state machine. `shape`
 //!   checks their values, `fields` the fields of a command, and `lost_fields` those of a snapshot.
-//!   `plain` finds the types that need fewer checks.
+//!   `plain` finds the types that need fewer checks, and `ignored` the fields that they drop.
 //! - `output` converts the results of commands and queries.
 //! - `reader` decodes primitive values, and encodes varints.
 //! - `entry` encodes and decodes log entries and memberships.
@@ -18,6 +18,7 @@ pub mod command_buf;
 pub mod content;
 pub mod entry;
 pub(crate) mod fields;
+mod ignored;
 pub mod json;
 mod lost_fields;
 pub mod output;

@@ -2,7 +2,7 @@
 //! choosing it by the input. Untagged enums, `#[serde(tag)]` and `flatten` are not plain.
 //!
 //! Only a type that is not plain can be read back as another variant, or drop a field where
-//! `serde_ignored` does not see it. So plain types skip these checks, which read each value again.
+//! the module `ignored` does not see it. So plain types skip these checks, which read each value again.
 //!
 //! Serde has no description of a type. So a `Probe` runs `Deserialize` once for each part, and stops it
 //! there. If the probe cannot reach a part, the type counts as not plain, which costs only time.

@@ -32,10 +32,10 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
 /// validation of commands (`api::replicated`), another digest of states (`encoding::state`), the
 /// table of remote clients in version 9 of the replicated state (`rsm::clients`), and the entry that
 /// marks a restore (`storage::detach`). Level 4 adds format 3 of the shared structures, the
-/// fingerprints of commands in version 10 of the replicated state (`rsm::fingerprint`), the refusal
+/// fingerprints of commands in version 10 of the replicated state (`types::fingerprint`), the refusal
 /// of unknown fields (`encoding::fields`), the time of creation in memberships, and routine
-/// comparisons. Level 5 adds a digest that skips empty fields (`encoding::shape`), and the flag of an
-/// exact digest (`rsm::comparison`).
+/// comparisons. Level 5 adds a digest that skips empty fields (`encoding::shape`), the flag of an exact
+/// digest (`rsm::comparison`), and the operations 11 and 12.
 pub const FEATURE_LEVEL: u32 = 5;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 4;

@@ -38,6 +38,7 @@ use crate::raft::entries::MESSAGE_BYTES;
 use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::QueueState;
 use crate::types::encoding::command_buf::CommandBuf;
+use crate::types::fingerprint::FINGERPRINT_LEVEL;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
@@ -546,6 +547,11 @@ impl<T> Commands<T> {
             if command.content.feature_level() > level {
                 self.waits_for_level = true;
                 break;
+            }
+            if level < FINGERPRINT_LEVEL
+                && let CommandBody::Draft { buf } = &mut command.content.body
+            {
+                buf.set_fingerprint(None);
             }
             let retry = command.may_have_taken_effect;
             let step = previous.map_or(0, |it| seq - it);

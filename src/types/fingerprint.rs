@@ -4,6 +4,9 @@
 //! bytes. In JSON, it ignores the order of fields, because a hash map has another one in each process.
 //! Each other difference counts: a refused retry is an error that the caller sees, but a command that
 //! passes for a retry is lost in silence.
+//!
+//! The node that receives a command computes the fingerprint in the thread of the client, and writes it
+//! into the entry. For an entry without one, each node computes it.
 
 use std::fmt;
 
@@ -13,13 +16,16 @@ use twox_hash::XxHash64;
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::Reader;
 
-pub(super) const FINGERPRINT_BYTES: usize = 4;
+pub(crate) const FINGERPRINT_BYTES: usize = 4;
 
 /// With its feature `arbitrary_precision`, `serde_json` presents a number as a map with this key.
 const NUMBER_KEY: &[u8] = b"$serde_json::private::Number";
 
+/// The lowest feature level whose entries can contain a fingerprint.
+pub(crate) const FINGERPRINT_LEVEL: u32 = 5;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fingerprint(u32);
+pub(crate) struct Fingerprint(u32);
 
 impl Fingerprint {
     pub fn of(command: &[u8]) -> Fingerprint {
@@ -28,8 +34,12 @@ impl Fingerprint {
         Fingerprint(hash as u32)
     }
 
-    pub fn encode(self, out: &mut Vec<u8>) {
-        out.extend(self.0.to_le_bytes());
+    pub fn to_bytes(self) -> [u8; FINGERPRINT_BYTES] {
+        self.0.to_le_bytes()
+    }
+
+    pub fn from_bytes(bytes: [u8; FINGERPRINT_BYTES]) -> Fingerprint {
+        Fingerprint(u32::from_le_bytes(bytes))
     }
 
     pub fn decode(reader: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
