@@ -27,6 +27,7 @@
 //!              64  8 current term
 //!              72  8 index, 8 term of the last log entry when the segment was created
 //!              88  4 the chain at the end of the previous segment
+//!              92  4 nonce: 0 in a new file, and random if the file was another segment before (`spares`)
 //!
 //!   mark        0  4 "KMRK"
 //!               4  8 synced: the segment is durable up to this position
@@ -37,7 +38,7 @@
 //!               4  4 checksum of the record
 //!               8  8 length of the record
 //!              16  8 synced: the durable part of the segment when the frame was written
-//!              24  4 zero
+//!              24  4 the nonce of the segment
 //!              28  4 checksum of this header
 //!
 //!   snapshot   a header of 64 bytes, then the snapshot
@@ -255,6 +256,7 @@ pub(super) struct SegmentHead {
     pub(super) len: u64,
     pub(super) previous_end: SegmentEnd,
     pub(super) checkpoint: Checkpoint,
+    pub(super) nonce: u32,
 }
 
 impl SegmentHead {
@@ -266,6 +268,7 @@ impl SegmentHead {
         put_u64s(&mut head, [encode_vote(hard), encode_cluster(hard), hard.term.0]);
         put_u64s(&mut head, [last_index.0, last_term.0]);
         head.extend_from_slice(&self.previous_end.chain.to_le_bytes());
+        head.extend_from_slice(&self.nonce.to_le_bytes());
         finish_head(head, SEGMENT_HEAD_BYTES)
     }
 
@@ -282,12 +285,19 @@ impl SegmentHead {
             return Err(DecodeError::Malformed.into());
         }
         let checkpoint = Checkpoint { hard, last_index, last_term };
-        Ok(SegmentHead { node_id, number, len, previous_end: before, checkpoint })
+        Ok(SegmentHead {
+            node_id,
+            number,
+            len,
+            previous_end: before,
+            checkpoint,
+            nonce: reader.u32()?,
+        })
     }
 
     /// Returns the salt for the checksums in this segment.
     pub(super) fn salt(&self) -> Salt {
-        Salt::new(self.node_id, self.number)
+        Salt { nonce: self.nonce, ..Salt::new(self.node_id, self.number) }
     }
 }
 
@@ -327,20 +337,29 @@ pub(super) fn extend_chain(chain: u32, head: &[u8; FRAME_HEAD_BYTES]) -> u32 {
 
 /// The salt that makes the checksums of each segment different.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Salt([u8; 16]);
+pub(crate) struct Salt {
+    bytes: [u8; 16],
+    nonce: u32,
+}
 
 impl Salt {
+    /// Returns the salt of a segment in a new file.
     pub(crate) fn new(node_id: NodeId, number: u64) -> Salt {
         let mut salt = [0; 16];
         salt[..8].copy_from_slice(&node_id.0.to_le_bytes());
         salt[8..].copy_from_slice(&number.to_le_bytes());
-        Salt(salt)
+        Salt { bytes: salt, nonce: 0 }
+    }
+
+    /// Returns whether the unused part of the segment has old frames instead of zeros.
+    pub(super) fn is_reused(&self) -> bool {
+        self.nonce != 0
     }
 
     /// Returns the checksum of bytes that belong to the frame or mark at this position.
     pub(super) fn checksum(&self, position: u64, bytes: &[u8]) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
-        hasher.update(&self.0);
+        hasher.update(&self.bytes);
         hasher.update(&position.to_le_bytes());
         hasher.update(bytes);
         hasher.finalize()
@@ -401,6 +420,7 @@ impl FrameHead {
         head[4..8].copy_from_slice(&self.payload_checksum.to_le_bytes());
         head[8..16].copy_from_slice(&self.payload_len.to_le_bytes());
         head[16..24].copy_from_slice(&self.synced.to_le_bytes());
+        head[24..28].copy_from_slice(&salt.nonce.to_le_bytes());
         let checksum = salt.checksum(position, &head[..28]);
         head[28..].copy_from_slice(&checksum.to_le_bytes());
         head
@@ -415,6 +435,7 @@ impl FrameHead {
     ) -> Option<Self> {
         // The cheap check comes first, because this function is called for many positions.
         let is_valid = head[..4] == *RECORD_MAGIC
+            && head[24..28] == salt.nonce.to_le_bytes()
             && salt.checksum(position, &head[..28]).to_le_bytes() == head[28..];
         if !is_valid {
             return None;

@@ -98,6 +98,12 @@ pub(super) fn free_space_after<F: FileSystem>(files: &F, name: &str, end: u64) {
     let _ = files.open(name).and_then(|file| files.set_len(&file, end));
 }
 
+/// Removes a file while it is open, so that another thread frees its space (`os_file`).
+pub(super) fn remove_lazily<F: FileSystem>(files: &F, name: &str) -> io::Result<()> {
+    let _open = files.open(name);
+    files.remove(name)
+}
+
 /// Creates a file of `len` bytes. Replaces an incomplete file of an earlier attempt.
 pub(super) fn create_or_replace<F: FileSystem>(
     files: &F,

@@ -32,7 +32,7 @@ use super::legacy::{self, migrate};
 use super::os_fs::ReadOnlyDir;
 use super::record::{EntriesChange, take_record};
 use super::recovery::{self, Listing, RecoveredDir, list};
-use super::segment::{FrameIter, LogFrame, heads_from, written_len};
+use super::segment::{FrameIter, LogFrame, frames_written, heads_from};
 use super::snapshot_file::read_head;
 use super::{node_file, obsolete, snapshots};
 
@@ -263,7 +263,7 @@ pub(crate) fn describe_files<F: ReadFiles>(files: &F, out: &mut dyn io::Write) -
     for name in &listing.temporary_files {
         writeln!(
             out,
-            "{name}\n  was not completely written; the next start removes it, unless it is a \
+            "{name}\n  is a spare, or was not completely written; the next start removes it, unless it is a \
              snapshot that the leader was sending"
         )?;
     }
@@ -367,7 +367,7 @@ fn write_segment<F: ReadFiles>(files: &F, name: &str, out: &mut dyn io::Write) -
         Ok(head) => head,
         Err(error) => return write_head_error(error, out),
     };
-    let SegmentHead { node_id, number, len, previous_end: before, checkpoint } = &head;
+    let SegmentHead { node_id, number, len, previous_end: before, checkpoint, .. } = &head;
     writeln!(
         out,
         "  segment {number} of log {node_id}, created with {len} bytes after entry {} of \
@@ -377,7 +377,7 @@ fn write_segment<F: ReadFiles>(files: &F, name: &str, out: &mut dyn io::Write) -
         hard_text(&checkpoint.hard),
         before.at
     )?;
-    // A finished segment is truncated and has no second mark.
+    // A finished segment may be truncated, and then has no second mark.
     for position in
         mark_positions(*len).into_iter().filter(|position| *position < bytes.len() as u64)
     {
@@ -394,7 +394,7 @@ fn write_segment<F: ReadFiles>(files: &F, name: &str, out: &mut dyn io::Write) -
         write_frame(&frame, out)?;
     }
     let end = frames.end().at;
-    let written = written_len(bytes) as u64;
+    let written = frames_written(bytes, head.salt());
     match written > end {
         true => writeln!(
             out,

@@ -20,7 +20,7 @@ use super::fs::{ReadFiles, read_whole};
 use super::node_file;
 use super::record::take_record;
 use super::replay::ReplayedState;
-use super::segment::{FrameIter, heads_from, written_len};
+use super::segment::{FrameIter, frames_written, heads_from};
 use super::snapshots::{self, other_log_error};
 
 /// Number of attempts to read the files of a running node, which may remove some of them meanwhile.
@@ -76,19 +76,22 @@ pub(super) struct SegmentInfo {
     pub(super) index_before: Index,
     /// Whether it contains a record that replaces the log with a snapshot.
     pub(super) installs_snapshot: bool,
+    /// Set if it is finished and can become a spare: up to where its file was written.
+    pub(super) reusable: Option<u64>,
 }
 
 impl SegmentInfo {
     /// Returns the data about a segment without records.
     pub(super) fn new(number: u64, index_before: Index) -> SegmentInfo {
-        SegmentInfo { number, index_before, installs_snapshot: false }
+        SegmentInfo { number, index_before, installs_snapshot: false, reusable: None }
     }
 }
 
 pub(super) struct LastSegment {
     pub(super) len: u64,
+    pub(super) salt: Salt,
     pub(super) end: SegmentEnd,
-    /// Whether there are only zeros after its end.
+    /// Whether there is no unfinished write after its end.
     pub(super) is_clean: bool,
     /// The records that may not be durable: their position and their bytes.
     pub(super) unsynced: (u64, Vec<u8>),
@@ -206,7 +209,8 @@ fn find_orphan_segments<F: ReadFiles>(
         } else if number > newest {
             // A segment is named in `node` before the first record is written to it.
             let bytes = read_whole(files, &name)?;
-            let salt = Salt::new(node_id, number);
+            let head = SegmentHead::decode(&bytes).ok().filter(|head| head.number == number);
+            let salt = head.map_or(Salt::new(node_id, number), |head| head.salt());
             let first_head = heads_from(&bytes, salt, FRAMES_AT).next();
             if first_head.is_some() || number > newest + 1 {
                 let problem = format!(
@@ -304,12 +308,14 @@ pub(super) fn read_growing_segment<F: ReadFiles>(
 ) -> Result<Vec<u8>, StorageError> {
     let mut bytes = read_segment(files, name)?;
     let len = bytes.len() as u64;
-    if len >= segment_len(0) {
-        let frames = &mut bytes[FRAMES_AT as usize..frames_end(len) as usize];
-        let written = written_len(frames);
+    if let Ok(head) = SegmentHead::decode(&bytes)
+        && len >= segment_len(0)
+    {
+        let written = frames_written(&bytes[..frames_end(len) as usize], head.salt());
+        let frames = &mut bytes[FRAMES_AT as usize..written.max(FRAMES_AT) as usize];
         files
             .open(name)
-            .and_then(|file| file.read_exact_at(FRAMES_AT, &mut frames[..written]))
+            .and_then(|file| file.read_exact_at(FRAMES_AT, frames))
             .doing(|| format!("read {}", files.describe(name)))?;
     }
     Ok(bytes)
@@ -425,7 +431,7 @@ impl Segment {
             return Err(damaged(files, name, end.at, problem));
         }
         let synced = frames.synced().max(known_synced);
-        let written = written_len(bytes) as u64;
+        let written = frames_written(bytes, salt);
         let message = (written > end.at).then(|| {
             format!(
                 "{}: removed {} bytes at byte {}: an unfinished write, which was never \
@@ -437,7 +443,7 @@ impl Segment {
         });
         let unsynced = bytes[synced as usize..end.at as usize].to_vec();
         let is_clean = message.is_none();
-        let last_segment = LastSegment { len, end, is_clean, unsynced: (synced, unsynced) };
+        let last_segment = LastSegment { len, salt, end, is_clean, unsynced: (synced, unsynced) };
         Ok((info, last_segment, message))
     }
 }

@@ -74,6 +74,37 @@ fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
     assert_eq!(cluster.committed(node), ["0", "1", "2"]);
 }
 
+#[test]
+fn entries_have_fingerprints_from_level_5_on_and_a_retry_is_recognized_across_the_rise() {
+    let mut cluster = start(3, 4, 1);
+    let send = |cluster: &mut TestCluster, node, id: &str, value: u64| {
+        let mut request = Request::command(&value).id(id);
+        let RequestKind::Command { buf } = &mut request.kind else { unreachable!() };
+        buf.add_fingerprint();
+        cluster.request(node, request);
+        cluster.wait_for_answers(5 * SECOND);
+    };
+    send(&mut cluster, 0, "a", 1);
+    cluster.network.max_feature_level = None;
+    (0..3).for_each(|node| cluster.restart(node, true));
+    cluster
+        .run_until(30 * SECOND, |it| (0..3).all(|node| it.node_cluster(node).feature_level() == 5));
+    for (node, id, value) in [(1, "a", 1), (2, "a", 2), (0, "b", 3), (1, "b", 3), (2, "b", 4)] {
+        send(&mut cluster, node, id, value);
+    }
+    let is_refused = |ticket| matches!(cluster.answer(ticket), Err(RequestError::Refused { .. }));
+    assert_eq!(Vec::from_iter((0..6).filter(|it| is_refused(*it))), [2, 5]);
+    let log = cluster.node_cluster(2).raft().log().from(Index(1));
+    let has_fingerprints = log.filter_map(|(_, entry)| match &entry.payload {
+        Payload::Client(bytes) => match Operation::decode(bytes)? {
+            Operation::Command(command) => Some(command.fingerprint.is_some()),
+            _ => None,
+        },
+        Payload::Internal(_) => None,
+    });
+    assert_eq!(Vec::from_iter(has_fingerprints), [false, true, true, true, true, true]);
+}
+
 /// Returns nodes that have just started with logs of feature level 1.
 fn start_with_old_logs(size: usize) -> TestCluster {
     let mut cluster = start(size, 4, 1);

@@ -18,6 +18,8 @@ pub(super) struct PossibleStates {
     covered: Index,
     /// The log may have been removed up to this index.
     trimmed: Index,
+    /// Number of writes to a reused segment.
+    reused: usize,
 }
 
 impl PossibleStates {
@@ -59,18 +61,20 @@ fn retry_shortages(
 }
 
 /// Writes, syncs, saves snapshots, trims and restarts in random order. Stops at the first error
-/// that is not a shortage.
+/// that is not a shortage. With an odd seed, it restarts rarely and trims as far as it can, so that it reuses
+/// segments.
 pub(super) fn run(
     files: &SimFiles,
     seed: u64,
     possible: &mut PossibleStates,
 ) -> Result<(), StorageError> {
-    let mut generator = RecordGenerator::new(seed, 90);
+    let mut generator = RecordGenerator::new(seed, if seed % 2 == 1 { 40 } else { 90 });
     generator.install_percent = 6;
     possible.states.push(generator.model.clone());
     let (mut wal, _) = open(files)?;
-    for _ in 0..60 {
-        match generator.rng.between(0, 9) {
+    for _ in 0..60 + seed % 2 * 40 {
+        let reuses = seed % 2 == 1 && !generator.with_probability(10);
+        match generator.rng.between(0, if reuses { 8 } else { 9 }) {
             0..5 => {
                 let count = generator.rng.between(1, 4);
                 let mut records = Vec::new();
@@ -79,6 +83,7 @@ pub(super) fn run(
                     possible.states.push(generator.model.clone());
                 }
                 retry_shortages(|| wal.append(&records))?;
+                possible.reused += usize::from(super::spares::is_newest_reused(files));
             }
             5 | 6 => {
                 retry_shortages(|| wal.sync())?;
@@ -98,7 +103,8 @@ pub(super) fn run(
                 }
             }
             8 => {
-                let trimmed = Index(generator.rng.between(0, possible.covered.0));
+                let least = if reuses { possible.covered.0 } else { 0 };
+                let trimmed = Index(generator.rng.between(least, possible.covered.0));
                 possible.trimmed = possible.trimmed.max(trimmed);
                 retry_shortages(|| wal.trim(trimmed))?;
             }
@@ -215,7 +221,7 @@ fn acknowledged_records_survive_a_crash_at_any_operation() {
     });
 }
 
-/// Checks that the runs of the test above install snapshots, create segments and remove old ones.
+/// Checks that the runs of the test above install snapshots, and create, reuse and remove segments.
 #[test]
 fn the_crash_test_covers_snapshots_and_segments() {
     let (mut installs, mut trims, mut rotations) = (0, 0, 0);
@@ -227,6 +233,7 @@ fn the_crash_test_covers_snapshots_and_segments() {
         let node = node_file::read(&files, None).unwrap();
         trims += u64::from(node.first_segment > 1);
         rotations += node.newest_segment;
+        assert!(seed % 2 == 0 || possible.reused >= 3, "seed {seed}: {}", possible.reused);
         assert!(possible.acknowledged > 20 && files.operations() > 150, "seed {seed}");
     }
     assert!(installs >= 6 && trims >= 4 && rotations >= 60, "{installs} {trims} {rotations}");

@@ -220,15 +220,15 @@ fn damage_in_a_finished_segment_is_not_mistaken_for_an_unfinished_write() {
     }
     wal.sync().unwrap();
     assert_eq!(recovery::list(&files).unwrap().segments, [1, 2]);
-    let content = files.content("log-1").unwrap();
-    let last = content.len() - VOTE_BYTES;
+    let end = FRAMES_AT as usize + 1024 / VOTE_BYTES * VOTE_BYTES;
+    let last = end - VOTE_BYTES;
     files.damage("log-1", |bytes| bytes[last..].fill(0));
     let text = read(&files).unwrap_err().to_string();
     let start = format!("disk/log-1, byte {last}: a record is not as it was written");
     assert!(text.starts_with(&start), "{text}");
     files.damage("log-1", |bytes| bytes.truncate(last));
     let text = read(&files).unwrap_err().to_string();
-    let expected = format!("the segment has {} bytes", content.len());
+    let expected = format!("the segment has {end} bytes");
     assert!(text.starts_with("disk/log-1, byte ") && text.contains(&expected), "{text}");
 }
 

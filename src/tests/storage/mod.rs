@@ -11,6 +11,7 @@ mod inspection;
 mod obsolete;
 mod read_errors;
 mod round_trips;
+mod spares;
 mod transfers;
 
 use std::io;

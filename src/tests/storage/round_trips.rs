@@ -142,8 +142,11 @@ fn repeated_restarts_need_no_disk_space() {
     let after = recovery::list(&files).unwrap().segments.len();
     assert!(after <= count + 1, "{count} segments, then {after}: an unused segment is reused");
     for number in 1..after {
-        let len = files.content(&format!("log-{number}")).unwrap().len() as u64;
-        assert!(len < FRAMES_AT + SMALL_SEGMENT_BYTES / 8, "log-{number} has {len} bytes");
+        let content = files.content(&format!("log-{number}")).unwrap();
+        let (len, frames) = (content.len() as u64, &content[FRAMES_AT as usize..]);
+        // A full segment keeps its length, for its reuse.
+        let is_full = frames.get(700..1024).is_some_and(|end| end.iter().any(|it| *it != 0));
+        assert!(is_full || len < FRAMES_AT + SMALL_SEGMENT_BYTES / 8, "log-{number}: {len} bytes");
     }
 }
 

@@ -111,7 +111,7 @@ fn take_segment_head(reader: &mut Reader<'_>) -> Result<SegmentHead, DecodeError
     let previous_end = SegmentEnd { at, chain: reader.u32()? };
     let is_valid = len >= FRAMES_AT && last_term <= hard.term;
     let checkpoint = Checkpoint { hard, last_index, last_term };
-    let head = SegmentHead { node_id, number, len, previous_end, checkpoint };
+    let head = SegmentHead { node_id, number, len, previous_end, checkpoint, nonce: 0 };
     is_valid.then_some(head).ok_or(DecodeError::Malformed)
 }
 
