@@ -60,6 +60,8 @@ CASES = [
     Case("transaction, 4 KB, 32 clients", "transaction", 4_000, 32),
     Case("read 100 keys of 4 KB", "read", 4_000, count=100),
     Case("read 1,000 keys of 4 KB", "read", 4_000, count=1_000),
+    Case("read 20 keys of 200 KB", "read", 200_000, count=20),
+    Case("put with 100 watchers, 64 B", "watch", count=100),
     Case("put with 100 watchers, 4 KB", "watch", 4_000, count=100),
     Case("renew a time to live", "renew"),
     Case("put 100 keys, remove their prefix", "remove_all", count=100),
