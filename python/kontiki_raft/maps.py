@@ -137,9 +137,9 @@ class Prefix(Mapping[str, V]):
         """Returns the changes without end, for `for` or `async for`."""
         self._check_key(key)
 
-        def advance(text: str) -> Changes[V]:
+        def advance(encoded: _native.EncodedChanges) -> Changes[V]:
             nonlocal version
-            changes = _changes(text)
+            changes = _changes(encoded)
             version = changes.version
             return changes
 
@@ -308,7 +308,7 @@ def _versioned(text: str) -> Versioned[Any] | None:
     return Versioned(*found) if found else None
 
 
-def _changes(text: str) -> Changes[Any]:
-    version, is_complete, changed, removed = decode(text)
+def _changes(encoded: _native.EncodedChanges) -> Changes[Any]:
+    version, is_complete, changed, removed = encoded.decode()
     changed = {key: Versioned(*found) for key, found in changed.items()}
     return Changes(version, is_complete, changed, removed)

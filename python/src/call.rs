@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 use crate::claim::Claim;
 use crate::errors::{Failure, duration};
 use crate::exit::is_ended_by_exit;
+use crate::json::EncodedChanges;
 use crate::notices::wake_task;
 use crate::process::Local;
 use crate::remote::KeepOpen;
@@ -27,6 +28,7 @@ pub enum Output {
     Reply(u64, u64, String),
     /// A JSON list with the fields of each job except its value, and the JSON text of each value.
     Jobs(String, Vec<String>),
+    Changes(EncodedChanges),
     Claim(Claim),
 }
 

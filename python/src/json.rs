@@ -1,12 +1,16 @@
 //! Converts Python values to JSON and back, and refuses those that would not return unchanged.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use jiter::{PythonParse, StringCacheMode, map_json_error};
+use kontiki::shared::Changes;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
 use serde::Serialize;
+
+use crate::structures::Stored;
 
 /// serde_json reads at most 128 levels.
 const MAX_DEPTH: usize = 100;
@@ -16,16 +20,47 @@ const RESERVED_PREFIX: &str = "$serde_json::private::";
 /// Decodes a result of a structure. Equal keys share one object.
 #[pyfunction]
 pub fn decode<'py>(py: Python<'py>, text: &str) -> PyResult<Bound<'py, PyAny>> {
+    without_collector(py, || parse(py, text))
+}
+
+fn parse<'py>(py: Python<'py>, text: &str) -> PyResult<Bound<'py, PyAny>> {
     let parser = PythonParse { cache_mode: StringCacheMode::Keys, ..PythonParse::default() };
-    // The new objects have no cycles, but the collector would search them again and again.
-    // SAFETY: this thread has the GIL, and keeps it, because the parser runs no Python code.
+    parser
+        .python_parse(py, text.as_bytes())
+        .map_err(|error| map_json_error(text.as_bytes(), &error))
+}
+
+/// The new objects have no cycles, but the collector would search them again and again. `create` must run no
+/// Python code.
+fn without_collector<T>(_: Python<'_>, create: impl FnOnce() -> T) -> T {
+    // SAFETY: this thread has the GIL, and keeps it.
     let was_enabled = unsafe { pyo3::ffi::PyGC_Disable() } == 1;
-    let value = parser.python_parse(py, text.as_bytes());
+    let value = create();
     if was_enabled {
         // SAFETY: as above.
         unsafe { pyo3::ffi::PyGC_Enable() };
     }
-    value.map_err(|error| map_json_error(text.as_bytes(), &error))
+    value
+}
+
+/// The changes of a map. Their values are decoded where they are, because they can be large.
+#[pyclass(frozen)]
+#[derive(Clone)]
+pub struct EncodedChanges(pub Arc<Changes<Stored>>);
+
+#[pymethods]
+impl EncodedChanges {
+    /// Returns the fields of `Changes`. Each changed key has a pair of its value and its version.
+    fn decode<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
+        let (changes, changed) = (&*self.0, PyDict::new(py));
+        without_collector(py, || {
+            changes.changed.iter().try_for_each(|(key, found)| {
+                changed.set_item(key, (parse(py, found.value.get())?, found.version))
+            })
+        })?;
+        let removed = Vec::from_iter(&changes.removed);
+        (changes.version, changes.is_complete, changed, removed).into_pyobject(py)
+    }
 }
 
 /// Encodes a command, a query or a reply. Tuples become lists. Errors call the value `name`.

@@ -1,6 +1,7 @@
 //! Maps, counters, queues, locks and transactions.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Structure, Versioned};
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use crate::call::{Call, Output};
 use crate::claim::{Claim, Held};
 use crate::errors::{Failure, duration};
+use crate::json::EncodedChanges;
 use crate::node::Node;
 use crate::process::Local;
 use crate::remote::{KeepOpen, Remote};
@@ -42,8 +44,7 @@ fn versioned(found: Versioned<Stored>) -> (Stored, u64) {
 }
 
 fn changes(changes: Changes<Stored>) -> Output {
-    let changed = changes.changed.into_iter().map(|(key, found)| (key, versioned(found)));
-    text((changes.version, changes.is_complete, BTreeMap::from_iter(changed), changes.removed))
+    Output::Changes(EncodedChanges(Arc::new(changes)))
 }
 
 fn jobs(jobs: impl Iterator<Item = (impl Serialize, String)>) -> Output {

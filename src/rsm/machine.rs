@@ -390,12 +390,13 @@ impl MachineHost {
         at: (Index, Term),
     ) -> Option<RequestResult> {
         let machine = self.machine.as_ref()?;
-        if let Some(answer) = self.watches.known_answer(at.0, query) {
-            return Some(Ok(reply(at, answer)));
-        }
-        let _call = self.monitor.enter(Callback::Query, at.0.0);
-        match parse_query(query).and_then(|query| machine.read(&query, true, Internal(()))) {
-            Ok(Ok(answer)) => Some(Ok(reply(at, self.watches.share(at.0, query, answer)))),
+        let result = self.watches.known_result(at.0, query).map(Ok).unwrap_or_else(|| {
+            let _call = self.monitor.enter(Callback::Query, at.0.0);
+            let result = machine.read(&parse_query(query)?, true, Internal(()))?;
+            Ok(self.watches.share(at.0, query, result))
+        });
+        match result {
+            Ok(Ok(answer)) => Some(Ok(reply(at, answer))),
             Ok(Err(topic)) => {
                 self.watches.add(topic, number, query);
                 None

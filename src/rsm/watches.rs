@@ -1,4 +1,4 @@
-//! The watches of this node that wait for a change of the state, by topic, and their long answers.
+//! The watches of this node that wait for a change of the state, by topic, and their answers.
 //!
 //! The engine owns each query, and drops it when its request ends.
 //!
@@ -16,8 +16,8 @@ use crate::types::ids::Index;
 
 /// Ended watches are not removed from a shorter table.
 const MIN_CLEANUP_LEN: usize = 64;
-/// Maximum number of buffers with which a new answer is compared. An idle node keeps them.
-const MAX_BUFFERS: usize = 256;
+/// Maximum number of known results, and of buffers with which a new answer is compared. An idle node keeps them.
+const MAX_SHARED: usize = 256;
 
 /// The number of a request, and its query as JSON.
 type Waiting = (u64, Arc<[u8]>);
@@ -27,8 +27,8 @@ pub(super) struct Watches {
     by_topic: BTreeMap<(Topic, u64), Weak<[u8]>>,
     /// The length at which ended watches are removed.
     cleanup_len: usize,
-    /// The long answers since `forget_answers`, by the last applied entry and the query.
-    answers: BTreeMap<(Index, Arc<[u8]>), Output>,
+    /// The results since `forget_answers`, by the last applied entry and the query.
+    answers: BTreeMap<(Index, Arc<[u8]>), Result<Output, Topic>>,
     /// The buffers of the recent long answers.
     buffers: BTreeSet<Bytes>,
 }
@@ -59,24 +59,37 @@ impl Watches {
         self.by_topic.keys().map(|(topic, _)| *topic).collect()
     }
 
-    /// Returns the long answer that an equal query got after the entry `applied`.
-    pub fn known_answer(&self, applied: Index, query: &Arc<[u8]>) -> Option<Output> {
+    /// Returns the result that an equal query got after the entry `applied`.
+    pub fn known_result(&self, applied: Index, query: &Arc<[u8]>) -> Option<Result<Output, Topic>> {
         self.answers.get(&(applied, query.clone())).cloned()
     }
 
+    /// Keeps a result for equal queries, and returns it.
+    pub fn share(
+        &mut self,
+        applied: Index,
+        query: &Arc<[u8]>,
+        result: Result<Output, Topic>,
+    ) -> Result<Output, Topic> {
+        if self.answers.len() >= MAX_SHARED {
+            self.answers.clear();
+        }
+        let result = result.map(|answer| self.with_shared_buffer(answer));
+        self.answers.insert((applied, query.clone()), result.clone());
+        result
+    }
+
     /// Encodes an answer. If it is long, it gets the buffer of an equal one.
-    pub fn share(&mut self, applied: Index, query: &Arc<[u8]>, answer: Output) -> Output {
+    fn with_shared_buffer(&mut self, answer: Output) -> Output {
         let mut answer = answer.into_shared();
         let Some(buffer) = answer.long_buffer() else { return answer };
-        if self.buffers.len() >= MAX_BUFFERS {
+        if self.buffers.len() >= MAX_SHARED {
             self.buffers.clear();
-            self.answers.clear();
         }
         match self.buffers.get(buffer) {
             Some(equal) => *buffer = equal.clone(),
             None => _ = self.buffers.insert(buffer.clone()),
         }
-        self.answers.insert((applied, query.clone()), answer.clone());
         answer
     }
 
