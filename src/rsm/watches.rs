@@ -22,13 +22,16 @@ const MAX_SHARED: usize = 256;
 /// The number of a request, and its query as JSON.
 type Waiting = (u64, Arc<[u8]>);
 
+/// An answer, or the topic to wait for.
+type Outcome = Result<Output, Topic>;
+
 #[derive(Default)]
 pub(super) struct Watches {
     by_topic: BTreeMap<(Topic, u64), Weak<[u8]>>,
     /// The length at which ended watches are removed.
     cleanup_len: usize,
     /// The results since `forget_answers`, by the last applied entry and the query.
-    answers: BTreeMap<(Index, Arc<[u8]>), Result<Output, Topic>>,
+    answers: BTreeMap<(Index, Arc<[u8]>), Outcome>,
     /// The buffers of the recent long answers.
     buffers: BTreeSet<Bytes>,
 }
@@ -60,17 +63,12 @@ impl Watches {
     }
 
     /// Returns the result that an equal query got after the entry `applied`.
-    pub fn known_result(&self, applied: Index, query: &Arc<[u8]>) -> Option<Result<Output, Topic>> {
+    pub fn known_result(&self, applied: Index, query: &Arc<[u8]>) -> Option<Outcome> {
         self.answers.get(&(applied, query.clone())).cloned()
     }
 
     /// Keeps a result for equal queries, and returns it.
-    pub fn share(
-        &mut self,
-        applied: Index,
-        query: &Arc<[u8]>,
-        result: Result<Output, Topic>,
-    ) -> Result<Output, Topic> {
+    pub fn share(&mut self, applied: Index, query: &Arc<[u8]>, result: Outcome) -> Outcome {
         if self.answers.len() >= MAX_SHARED {
             self.answers.clear();
         }
