@@ -256,7 +256,7 @@ pub struct Disk {
     entries: u32,
     /// The last entry that is synced, and the last one that is applied.
     synced: u64,
-    applied: u64,
+    newest: u64,
 }
 
 impl Disk {
@@ -267,7 +267,7 @@ impl Disk {
         let applied = open.open_table(APPLIED)?.get(())?.map_or(0, |index| index.value());
         open.commit()?;
         let open = Some(begin_write(&database)?);
-        Ok(Disk { open, database, entries: 0, synced: applied, applied })
+        Ok(Disk { open, database, entries: 0, synced: applied, newest: applied })
     }
 
     fn values(&self) -> redb::Table<'_, &'static [u8], &'static [u8]> {
@@ -277,7 +277,7 @@ impl Disk {
     /// Commits the transaction, and starts the next one.
     fn commit(&mut self, durability: Durability) {
         let mut open = self.open.take().expect(BROKEN);
-        open.open_table(APPLIED).expect(BROKEN).insert((), self.applied).expect(BROKEN);
+        open.open_table(APPLIED).expect(BROKEN).insert((), self.newest).expect(BROKEN);
         open.set_durability(durability).expect(BROKEN);
         open.commit().expect(BROKEN);
         self.open = Some(begin_write(&self.database).expect(BROKEN));
@@ -341,7 +341,7 @@ impl Storage for Disk {
         self.synced
     }
     fn set_applied(&mut self, index: u64) {
-        (self.applied, self.entries) = (index, self.entries + 1);
+        (self.newest, self.entries) = (index, self.entries + 1);
     }
     fn publish(&mut self) {
         match self.entries < ENTRIES_PER_SYNC {
@@ -351,7 +351,7 @@ impl Storage for Disk {
     }
     fn sync(&mut self) -> bool {
         self.commit(Durability::Immediate);
-        (self.synced, self.entries) = (self.applied, 0);
+        (self.synced, self.entries) = (self.newest, 0);
         true
     }
 }
