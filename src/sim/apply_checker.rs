@@ -355,6 +355,8 @@ impl ApplyHistory {
             machine.apply(entry);
         }
         notify(machine, u64::MAX);
+        // After an error, its answers differ, which the caller reports.
+        let _ = machine.end_batch(last);
     }
 
     /// Repeats some of the queries on new state machines that have received the same entries and

@@ -458,7 +458,10 @@ fn restored_store_contains_exactly_the_snapshot() {
     assert_eq!(saved, snapshot, "the view contains later changes");
     assert_eq!((memory.applied(), disk.applied()), (0, 8), "nothing else must be synced yet");
     // Enough entries for a sync, and some more that are not synced.
-    (11..=1012).for_each(|index| drop(apply(&mut disk, index, "INCR b\r\n")));
+    for index in 11..=1012 {
+        apply(&mut disk, index, "INCR b\r\n");
+        disk.end_batch(index).unwrap();
+    }
     drop(disk);
     let mut disk = open();
     let applied = disk.applied();
