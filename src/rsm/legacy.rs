@@ -29,6 +29,11 @@ pub(super) fn has_fingerprints(feature_level: u32) -> bool {
     feature_level >= 4
 }
 
+/// Returns whether the other nodes can decode an entry with a fingerprint. Otherwise each computes it.
+pub(crate) fn decodes_fingerprints(feature_level: u32) -> bool {
+    feature_level >= 5
+}
+
 /// Returns whether the other nodes hash values in the same way as this build, and can decode that a
 /// digest is exact. Otherwise this node reports only hashes of bytes.
 pub(super) fn has_current_digests(feature_level: u32) -> bool {

@@ -114,6 +114,7 @@ use self::machine::{MachineHost, NotApplied};
 use self::own_sessions::OwnSessions;
 
 pub(crate) use comparison::{Comparison, Verdict};
+pub(crate) use legacy::decodes_fingerprints;
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
 pub(crate) use machine_digest::{MachineDigest, initial_digest};
 pub(crate) use own_sessions::SessionOutcome;

@@ -21,9 +21,6 @@ pub(crate) const FINGERPRINT_BYTES: usize = 4;
 /// With its feature `arbitrary_precision`, `serde_json` presents a number as a map with this key.
 const NUMBER_KEY: &[u8] = b"$serde_json::private::Number";
 
-/// The lowest feature level whose entries can contain a fingerprint.
-pub(crate) const FINGERPRINT_LEVEL: u32 = 5;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint(u32);
 

@@ -457,11 +457,14 @@ fn restored_store_contains_exactly_the_snapshot() {
     view(&mut saved).unwrap();
     assert_eq!(saved, snapshot, "the view contains later changes");
     assert_eq!((memory.applied(), disk.applied()), (0, 8), "nothing else must be synced yet");
-    // Enough entries for a sync, and some more that are not synced.
+    // Enough entries for a sync, and some more whose batch does not end.
     for index in 11..=1012 {
         apply(&mut disk, index, "INCR b\r\n");
-        disk.end_batch(index).unwrap();
+        if index % 10 == 0 {
+            disk.end_batch(index).unwrap();
+        }
     }
+    assert_eq!(disk.applied(), 1010);
     drop(disk);
     let mut disk = open();
     let applied = disk.applied();

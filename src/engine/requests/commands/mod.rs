@@ -35,10 +35,9 @@ use crate::api::reply::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
 use crate::raft::entries::MESSAGE_BYTES;
-use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
+use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome, decodes_fingerprints};
 use crate::transport::QueueState;
 use crate::types::encoding::command_buf::CommandBuf;
-use crate::types::fingerprint::FINGERPRINT_LEVEL;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
 use crate::types::limit::Limit;
 use crate::types::log_entry::Payload;
@@ -548,7 +547,7 @@ impl<T> Commands<T> {
                 self.waits_for_level = true;
                 break;
             }
-            if level < FINGERPRINT_LEVEL
+            if !decodes_fingerprints(level)
                 && let CommandBody::Draft { buf } = &mut command.content.body
             {
                 buf.set_fingerprint(None);
