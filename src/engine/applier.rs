@@ -318,8 +318,9 @@ pub(crate) fn perform(
     result
 }
 
-/// Returns the end of a job whose batch has not ended. It has no replies, because their changes are missing.
-fn failed(replica: &ReplicatedState) -> ApplyResult {
+/// Returns the result of a job in which `end_batch` has failed. The state lacks the changes of this batch,
+/// so its commands get no replies.
+fn failure_without_replies(replica: &ReplicatedState) -> ApplyResult {
     let failure = replica.machine.failure().map(str::to_string);
     ApplyResult {
         is_finished: true,
@@ -371,11 +372,11 @@ fn perform_with<'a>(
             return None;
         }
         if replica.machine.failure().is_some() {
-            return Some(failed(replica));
+            return Some(failure_without_replies(replica));
         }
     }
     if !replica.machine.end_batch(replica.applied()) {
-        return Some(failed(replica));
+        return Some(failure_without_replies(replica));
     }
     replica.machine.read_next_tick(replica.applied());
     // A state machine that was ahead of the log at the start could not persist its state earlier.

@@ -29,7 +29,8 @@ pub(super) fn has_fingerprints(feature_level: u32) -> bool {
     feature_level >= 4
 }
 
-/// Returns whether the other nodes can decode an entry with a fingerprint. Otherwise each computes it.
+/// Returns whether the other nodes can decode an entry with a fingerprint. Otherwise the entry has
+/// none, and each node computes it.
 pub(crate) fn decodes_fingerprints(feature_level: u32) -> bool {
     feature_level >= 5
 }

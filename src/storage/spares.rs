@@ -36,7 +36,7 @@ impl Spare {
     }
 }
 
-/// The spares of a log. They never need more space than the log had before its trims.
+/// The spares of a log. Each was one of its segments, so they never raise its peak size.
 #[derive(Default)]
 pub(super) struct Spares {
     spares: Vec<Spare>,

@@ -1,7 +1,7 @@
 //! Notices whether `Deserialize` drops a part of its input.
 //!
-//! `serde_ignored` also tells which part. For this it copies the name of each field, which takes about a
-//! third of the time for a command with many fields.
+//! `serde_ignored` also tells which part. For this it copies the name of each field, which lowers the
+//! rate of nested commands by about a tenth.
 
 use std::cell::Cell;
 use std::fmt;
@@ -20,7 +20,8 @@ pub(super) fn deserialize_all<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     Ok((!has_ignored.get()).then_some(value))
 }
 
-/// Wraps each party of a deserialization, so that it reaches every nested value. Keys need no wrapper.
+/// Wraps the deserializer and everything that it passes on, so that each nested value can set the flag.
+/// Keys are not wrapped, because they have no fields.
 struct Watched<'a, T>(T, &'a Cell<bool>);
 
 macro_rules! with_watched_visitor {
