@@ -415,8 +415,8 @@ pub trait StateMachine: Any + Send {
     ///
     /// # Errors
     ///
-    /// An error stops the node. After its next start, it applies the entries that are missing. If `apply`
-    /// fails, its batch does not end, but the earlier commands get their replies from the stopping node.
+    /// An error stops the node, like one of `apply`. The commands of this batch then get no replies from it.
+    /// After its next start, it applies the entries that are missing.
     fn end_batch(&mut self, index: u64) -> Result<(), BoxError> {
         let _ = index;
         Ok(())

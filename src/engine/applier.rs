@@ -318,8 +318,8 @@ pub(crate) fn perform(
     result
 }
 
-/// Returns the result of a job in which `end_batch` has failed. The state lacks the changes of this batch,
-/// so its commands get no replies.
+/// Returns the result of a job in which the state machine has failed. Its batch has not ended, so a
+/// database lacks these changes, and the commands get no replies.
 fn failure_without_replies(replica: &ReplicatedState) -> ApplyResult {
     let failure = replica.machine.failure().map(str::to_string);
     ApplyResult {
@@ -358,10 +358,8 @@ fn perform_with<'a>(
             }
             Payload::Internal(internal) => replica.apply_internal(index, *term, internal),
         }
-        if let Some(failure) = replica.machine.failure() {
-            let failure = Some(failure.to_string());
-            let so_far = ApplyResult::so_far(replica, results);
-            return Some(ApplyResult { is_finished: true, failure, ..so_far });
+        if replica.machine.failure().is_some() {
+            return Some(failure_without_replies(replica));
         }
         while let Some(change) = liveness_changes.next_if(|change| change.index <= index) {
             replica.machine.on_liveness_change(change);

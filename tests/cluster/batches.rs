@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 
 use kontiki::{
-    BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated, RequestError, Restorable,
+    BoxError, Client, Config, Entry, Fatal, RaftNode, Replicated, RequestError, Restorable, Topic,
+    Watch,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::single::{single_node_config, start_node, without_deadlock};
 use crate::common::{ClusterBuilder, ms, until, while_repeating};
@@ -19,13 +20,14 @@ struct Database {
     commits: AtomicU64,
 }
 
-/// A command of 0 is slow, and one of `FATAL` lets the commit fail.
+/// A command of 0 is slow. One of `FATAL` lets the commit fail, and one of `POISON` fails itself.
 struct Sum {
     database: Arc<Database>,
     uncommitted: u64,
 }
 
 const FATAL: u64 = 1 << 40;
+const POISON: u64 = u64::MAX;
 
 impl Replicated for Sum {
     type Command = u64;
@@ -34,6 +36,9 @@ impl Replicated for Sum {
     fn apply(&mut self, amount: u64, _: &Entry) -> Result<u64, Fatal> {
         if amount == 0 {
             thread::sleep(ms(30));
+        }
+        if amount == POISON {
+            return Err(Fatal::new("a row is damaged"));
         }
         self.uncommitted += amount;
         Ok(self.database.sum.load(SeqCst) + self.uncommitted)
@@ -100,6 +105,17 @@ fn an_error_at_the_end_of_a_batch_stops_the_node_and_its_reads() {
 }
 
 #[test]
+fn an_error_of_apply_withholds_the_replies_of_its_batch() {
+    let (_node, client, database) = single(json!({}));
+    client.command(1).wait().unwrap();
+    // The others are committed during the slow command, so they share a batch.
+    let replies = [0, 1, 1, 1, POISON].map(|amount| client.command(amount));
+    for sum in replies.into_iter().filter_map(|reply| reply.wait().ok()) {
+        assert!(database.sum.load(SeqCst) >= sum, "the reply {sum} has come without its commit");
+    }
+}
+
+#[test]
 fn a_peek_sees_only_whole_batches_and_the_commands_that_have_a_reply() {
     for keys in [json!({}), json!({"inline_apply_ms": 5})] {
         let (_node, client, _) = single(keys);
@@ -144,4 +160,45 @@ fn after_a_catch_up_the_database_of_a_follower_has_all_commands() {
         assert!(reader.catch_up().wait().unwrap() > sum);
         assert_eq!(database.sum.load(SeqCst), sum);
     }
+}
+
+/// Each watch waits for the first command. Counts the calls of `on_watch` that answer.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Gate {
+    is_open: bool,
+    #[serde(skip)]
+    answers: AtomicU64,
+}
+
+impl Replicated for Gate {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, (): (), _: &Entry) -> Result<(), Fatal> {
+        self.is_open = true;
+        Ok(())
+    }
+
+    fn on_watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        if !self.is_open {
+            return Ok(Watch::Wait(Topic::new(())));
+        }
+        self.answers.fetch_add(1, SeqCst);
+        Ok(Watch::Answer(query.clone()))
+    }
+
+    fn take_changes(&mut self) -> Vec<Topic> {
+        Vec::from_iter(self.is_open.then(|| Topic::new(())))
+    }
+}
+
+#[test]
+fn equal_watches_share_one_call_of_the_state_machine() {
+    let node = start_node(&single_node_config().state_machine(|_| Gate::default()), "single");
+    let client = Client::<Gate>::new(&node);
+    let watches = Vec::from_iter((0..100).map(|it| (it % 2, client.watch::<u64>(&(it % 2)))));
+    client.query(|_| ()).wait().unwrap();
+    client.command(()).wait().unwrap();
+    watches.into_iter().for_each(|(query, watch)| assert_eq!(watch.wait(), Ok(query)));
+    assert_eq!(client.query(|gate| gate.answers.load(SeqCst)).wait(), Ok(2));
 }
