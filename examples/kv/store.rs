@@ -10,7 +10,7 @@
 //! contains a batch of entries (`end_batch`), and only some transactions are synced.
 //! After a crash, entries that were not synced are applied again from the log, which is always
 //! synced first. The library deletes old parts of the log without a snapshot (`persist`). It
-//! creates a snapshot only if another node needs the state.
+//! reads the whole state only if another node needs it, and to compare the states.
 
 use std::collections::BTreeMap;
 use std::io::Read;

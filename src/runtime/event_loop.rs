@@ -552,7 +552,7 @@ impl<'a> EventLoop<'a> {
             let uncommitted = status.last_index().0 - status.commit_index().0;
             disk.write(&mut self.output.writes, uncommitted);
             if let Some(base) = self.output.trim.take() {
-                disk.trim(base);
+                disk.trim(base, self.engine.status().versions().map_or(0, |it| it.features));
             }
             if let Some(snapshot) = self.output.save.take() {
                 disk.submit_snapshot(SnapshotTask::Save(snapshot));

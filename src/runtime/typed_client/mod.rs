@@ -212,7 +212,8 @@ impl<M: StateMachine> Client<M> {
     }
 
     /// Waits until this node has applied everything that was committed before the call, and has
-    /// [ended its batch](StateMachine::end_batch). Returns the last applied index.
+    /// [ended its batch](StateMachine::end_batch). Returns the last applied index. It can be higher than
+    /// that of the batch, because the state machine receives no internal entries of the log.
     ///
     /// A state in a database can then be read with a connection of your own, for as long as you like. This
     /// read is linearizable, and delays no command. The example `kv` does this.

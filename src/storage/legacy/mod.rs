@@ -21,6 +21,12 @@ pub(super) fn has_token_base(feature_level: u32) -> bool {
     feature_level >= 5
 }
 
+/// Returns whether the cluster can no longer return to a release that knows no nonces. Such a release would
+/// continue a reused segment with frames that this one takes for old ones.
+pub(super) fn may_reuse_segments(feature_level: u32) -> bool {
+    feature_level >= 5
+}
+
 /// Creates the error for a directory of the first release.
 pub(super) fn needs_migration<F: ReadFiles>(files: &F) -> StorageError {
     let dir = shell_word(files.describe(""));

@@ -90,6 +90,21 @@ fn damage_in_a_reused_segment_is_reported() {
     assert!(matches!(read(&files), Err(StorageError::Damaged { .. })));
 }
 
+/// The release 0.2.0 would continue a reused segment without its nonce, and the next upgrade would lose
+/// these records.
+#[test]
+fn no_segment_is_reused_while_the_cluster_can_return_to_the_last_release() {
+    for (level, is_reused) in [(4, false), (5, true)] {
+        let (files, mut wal) = new_log();
+        wal.set_feature_level(level);
+        (1..=3).for_each(|index| fill(&mut wal, index, &[]));
+        wal.snapshot_writer().save(&snapshot(Index(2), Term(1))).unwrap();
+        wal.trim(Index(2)).unwrap();
+        fill(&mut wal, 4, &[]);
+        assert_eq!(is_newest_reused(&files), is_reused, "level {level}");
+    }
+}
+
 #[test]
 fn a_deleted_spare_is_replaced_by_a_new_file() {
     let (files, mut wal) = with_a_spare(&[]);

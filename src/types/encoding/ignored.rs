@@ -44,6 +44,11 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Watched<'_, D> {
         self.0.deserialize_ignored_any(visitor)
     }
 
+    /// `serde_ignored` refuses some keys, such as floats. All nodes must decide alike, also in a replay.
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        serde_ignored::Deserializer::new(self.0, &mut |_| self.1.set(true)).deserialize_map(visitor)
+    }
+
     fn is_human_readable(&self) -> bool {
         self.0.is_human_readable()
     }
@@ -54,7 +59,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Watched<'_, D> {
         deserialize_f32(), deserialize_f64(), deserialize_bool(), deserialize_char(),
         deserialize_str(), deserialize_string(), deserialize_bytes(), deserialize_byte_buf(),
         deserialize_any(), deserialize_option(), deserialize_unit(), deserialize_identifier(),
-        deserialize_seq(), deserialize_map(), deserialize_tuple(len: usize),
+        deserialize_seq(), deserialize_tuple(len: usize),
         deserialize_unit_struct(name: &'static str),
         deserialize_newtype_struct(name: &'static str),
         deserialize_tuple_struct(name: &'static str, len: usize),
@@ -203,6 +208,13 @@ mod tests {
         Pair(bool, Leaf),
         Map(BTreeMap<u8, Leaf>),
         Named { leaf: Leaf },
+    }
+
+    #[test]
+    fn a_key_that_earlier_releases_refuse_is_refused() {
+        let mut input = serde_json::Deserializer::from_str(r#"{"a":{"n":1}}"#);
+        let error = deserialize_all::<BTreeMap<Option<String>, Leaf>, _>(&mut input).unwrap_err();
+        assert!(error.to_string().contains("non-string key"), "{error}");
     }
 
     /// All nodes must decide alike, also those of earlier releases, which use `serde_ignored`.
