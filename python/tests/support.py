@@ -49,7 +49,7 @@ class Users(Replicated):
 
     @command
     def add(self, key):
-        self.users[key] = "ann"
+        self.users[key] = b"ann"  # a state cannot contain bytes
 
     @command
     def add_any(self):

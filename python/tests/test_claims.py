@@ -5,9 +5,9 @@ import sys
 import threading
 
 import pytest
-from support import eventually
 
 from kontiki_raft import Config, Lost, RaftNode, Remote, Shared, SharedClient
+from support import eventually
 
 
 @pytest.fixture(params=["member", "remote"])
@@ -23,11 +23,11 @@ def cluster(request):
 
 def test_a_program_that_hangs_loses_its_lock(cluster):
     shared, other = SharedClient(cluster, watchdog=1), SharedClient(cluster, timeout=40)
-    guard = shared.lock("lock").acquire().wait()
-    eventually(lambda: shared.keep_alive() or other.lock("lock").owner().wait().held_for > 2)
+    guard = shared.lock("lock").acquire()
+    eventually(lambda: shared.keep_alive() or other.lock("lock").owner().held_for > 2)
     assert guard.loss() is None
     with other.lock("lock"), pytest.raises(Lost, match="keep_alive") as error:
-        guard.release().wait()
+        guard.release()
     assert error.value.cause == guard.loss() == "watchdog"
 
 
@@ -39,14 +39,14 @@ def test_the_former_holder_of_a_key_waits(cluster):
         for key in old.keep_holding("web", "old"):
             if losses:
                 return
-            key.lost().wait()
+            key.lost()
             losses.append(key.loss())
 
     thread = threading.Thread(target=register)
     thread.start()
     eventually(lambda: "web" in new)
-    assert new.try_hold("web", "new").wait() is None
-    with new.hold("web", "new").wait() as key:
+    assert new.try_hold("web", "new") is None
+    with new.hold("web", "new") as key:
         eventually(lambda: losses == ["taken_over"])
         with pytest.raises(Lost):
             old["web"] = "late"
@@ -57,17 +57,17 @@ def test_the_former_holder_of_a_key_waits(cluster):
 
 def test_a_worker_that_exits_uses_no_attempt(cluster):
     queue = SharedClient(cluster, timeout=40).queue("jobs", attempts=2)
-    queue.push(7).wait()
-    with pytest.raises(SystemExit), queue.take().wait():
+    queue.push(7)
+    with pytest.raises(SystemExit), queue.take():
         sys.exit()
     for end in [KeyboardInterrupt, asyncio.CancelledError, SystemExit(1)]:
         with (
             pytest.raises((KeyboardInterrupt, asyncio.CancelledError, SystemExit)),
-            queue.take().wait() as job,
+            queue.take() as job,
         ):
             raise end
         assert job.attempt == 1
-    job = queue.take().wait()
-    job.put_back().wait()
-    with queue.take().wait() as job:
+    job = queue.take()
+    job.put_back()
+    with queue.take() as job:
         assert job.attempt == 2

@@ -71,7 +71,7 @@ def test_update_changes_its_keys_together_or_not_at_all(connect):
     def work(values, number):
         for _ in range(50):
             values.update({"a": number}, b=number)
-            copies = [values.copy(), dict(values), {**values}]
+            copies = [values.copy(), dict(values.items()), dict(enumerate(values.values()))]
             assert [len(set(it.values())) for it in copies] == [1, 1, 1]
 
     in_four_clients(connect, work)
@@ -90,7 +90,7 @@ def test_a_loop_over_the_keys_reads_current_values(connect):
     for key in values.keys():  # noqa: SIM118
         connect().map("map")[key] = 2
         assert values[key] == 2
-    assert dict(values) == {"a": 2, "b": 2} and not values._being_copied
+    assert dict(values) == {"a": 2, "b": 2}
 
 
 def test_a_prefix_refuses_to_watch_another_key(connect):
@@ -107,7 +107,7 @@ def test_integers_of_128_bits_stay_exact(connect):
     values["key"] |= {"count": 2}
     assert list(values.copy()["key"].items()) == [("count", 2), ("numbers", numbers)]
     shared.queue("jobs").push(numbers)
-    with shared.queue("jobs").take().wait() as job:
+    with shared.queue("jobs").take() as job:
         assert job.value == numbers
     for refused in [2**128, {"$serde_json::private::RawValue": "1"}]:
         with pytest.raises(TypeError, match="128 bits|reserved"):

@@ -1,14 +1,14 @@
 """Habits of other libraries, and results that nobody reads."""
 
 import asyncio
-import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import Stock, Users, eventually
 
 from kontiki_raft import (
+    AsyncClient,
+    AsyncSharedClient,
     Client,
     CloseError,
     Config,
@@ -21,6 +21,7 @@ from kontiki_raft import (
     SharedClient,
     command,
 )
+from support import Stock, Users, eventually
 
 
 @pytest.fixture
@@ -45,8 +46,6 @@ def test_try_acquire_as_a_condition_is_true_only_with_the_lock(cluster):
     assert not second.try_acquire()
     with pytest.raises(Lost, match="does not hold the lock 'work'"):
         second.release()
-    with pytest.raises(Lost), ThreadPoolExecutor() as pool:
-        pool.submit(first.release).result()
     first.release()
     assert second.try_acquire()
 
@@ -61,7 +60,7 @@ def test_try_acquire_as_a_condition_is_true_only_with_the_lock(cluster):
     ],
 )
 def test_a_claim_that_nobody_waits_for_warns_and_blocks_nobody(cluster, claim):
-    shared = SharedClient(cluster)
+    shared = AsyncSharedClient(cluster)
     pending = claim(shared)
     assert shared.list().wait() == []
     with pytest.warns(RuntimeWarning, match="nobody has waited for .* 'work'") as caught:
@@ -69,48 +68,12 @@ def test_a_claim_that_nobody_waits_for_warns_and_blocks_nobody(cluster, claim):
     assert caught[0].filename == __file__
 
 
-def acquire_as_statement(lock):
-    lock.acquire()
-
-
-def acquire_as_condition(lock):
-    if not lock.acquire():
-        raise AssertionError
-
-
-def acquire_in_a_wrapper(lock):
-    (lambda: lock.acquire() if lock else None)()
-
-
-def acquire_and_test_later(lock):
-    is_acquired = lock.acquire()
-    was_free = lock.owner().wait() is None
-    if not is_acquired or was_free:
-        raise AssertionError
-
-
-def acquire_and_use_the_guard(lock):
-    guard = lock.acquire()
-    if guard is None or not guard.is_held():
-        raise AssertionError
-
-
-def acquire_into_an_unused_variable(lock):
-    _guard = lock.acquire()
-
-
-ACQUIRES = pytest.mark.parametrize(
-    "acquire", [it for name, it in dict(globals()).items() if name.startswith("acquire_")]
-)
-
-
-@ACQUIRES
-def test_acquire_without_wait_blocks_until_it_has_the_lock(cluster, acquire):
+def test_acquire_blocks_until_it_has_the_lock(cluster):
     shared = SharedClient(cluster)
     lock = shared.lock("work")
 
     def work():
-        acquire(lock)
+        lock.acquire()
         was_excluded = not guard.is_held()
         lock.release()
         return was_excluded
@@ -118,33 +81,32 @@ def test_acquire_without_wait_blocks_until_it_has_the_lock(cluster, acquire):
     with ThreadPoolExecutor() as pool:
         with shared.lock("work") as guard:
             worker = pool.submit(work)
-            eventually(lambda: worker.done() or shared.list().wait()[0].waiter_count)
+            eventually(lambda: worker.done() or shared.list()[0].waiter_count)
         assert worker.result()
 
 
-@ACQUIRES
-def test_acquire_without_wait_raises_if_it_cannot_have_the_lock(node, acquire):
+def test_acquire_raises_if_it_cannot_have_the_lock(node):
     async def in_event_loop():
-        acquire(SharedClient(node).lock("work"))
+        SharedClient(node).lock("work").acquire()
 
-    with pytest.raises(RuntimeError, match="await it"):
+    with pytest.raises(RuntimeError, match="AsyncSharedClient"):
         asyncio.run(in_event_loop())
     with SharedClient(node).lock("work"), pytest.raises(TimeoutError):
-        acquire(SharedClient(node, timeout=0.1).lock("work"))
+        SharedClient(node, timeout=0.1).lock("work").acquire()
     node.stop()
     with pytest.raises(RequestError, match="stopped"):
-        acquire(SharedClient(node).lock("work"))
+        SharedClient(node).lock("work").acquire()
 
 
 def test_acquire_blocks_in_the_thread_of_an_executor(node):
     lock = SharedClient(node).lock("work")
     asyncio.run(asyncio.to_thread(lock.acquire))
-    assert lock.owner().wait() is not None
+    assert lock.owner() is not None
 
 
 def test_a_daemon_thread_keeps_its_lock_during_all_exit_handlers(spawn):
     first = "import atexit; atexit.register(lambda: print(guard.is_held(), stock.add('a').wait()))"
-    last = "guard = SharedClient(cluster).lock('work').acquire().wait()"
+    last = "guard = SharedClient(cluster).lock('work').acquire()"
     assert spawn(first + PRELUDE + last, "node").communicate(timeout=60) == ("True 1\n", "")
 
 
@@ -161,23 +123,10 @@ def test_a_result_that_is_used_as_a_value_is_that_value(node):
     assert results == [True, False, True, "ann"]
 
 
-def test_a_result_that_may_get_a_wait_stays_a_pending(node):
-    shared = SharedClient(node)
-    with shared.lock("work"):
-        stored, listed = shared.lock("work").acquire(), [shared.lock("work").acquire()]
-        later = shared.lock("work").acquire()
-        if later is not None:
-            listed.append(later)
-        for wait in [stored.wait, *(it.wait for it in listed)]:
-            with pytest.raises(TimeoutError):
-                wait(0)
-
-
 def test_flush_as_a_statement_waits(node):
-    shared = SharedClient(node)
-    shared.map("seats").compare_and_set("1a", 7, "ann")
-    with pytest.raises(CloseError):
-        shared.flush()
+    sent = [AsyncSharedClient(node).counter("visits").add() for _ in range(200)]
+    SharedClient(node).flush()
+    assert sent[-1].wait(0) == 200
 
 
 def test_hold_as_a_statement_holds_the_key(cluster):
@@ -188,55 +137,39 @@ def test_hold_as_a_statement_holds_the_key(cluster):
 
 def test_a_wait_without_time_receives_only_a_free_lock_or_a_ready_job(cluster):
     shared = SharedClient(cluster)
-    with shared.lock("work").acquire().wait(0), pytest.raises(TimeoutError):
-        shared.lock("work").acquire().wait(0)
+    with shared.lock("work").acquire(timeout=0), pytest.raises(TimeoutError):
+        shared.lock("work").acquire(timeout=0)
     shared.queue("jobs").push(1)
-    shared.queue("jobs").take().wait(0).done().wait()
+    shared.queue("jobs").take(timeout=0).done()
     with pytest.raises(TimeoutError):
-        shared.queue("jobs").take().wait(0)
-    assert shared.list().wait() == []
+        shared.queue("jobs").take(timeout=0)
+    assert shared.list() == []
 
 
 def test_a_wait_without_time_raises_timeout_error_in_an_outage(config):
     with pytest.raises(TimeoutError):
-        SharedClient(Remote(config)).lock("work").acquire().wait(0)
-
-
-def test_a_pending_in_a_condition_stands_for_its_result(cluster):
-    shared = SharedClient(cluster)
-    seats = shared.map("seats")
-    assert seats.compare_and_set("1a", None, "ann")
-    assert not seats.compare_and_set("1a", None, "bob")
-    assert shared.counter("sold").add() == 1 and shared.counter("sold").get() != 2
-
-    async def book():
-        pending = seats.compare_and_set("1a", None, "eve")
-        with pytest.raises(RuntimeError, match="await it"):
-            bool(pending)
-        assert await asyncio.gather(pending, pending) == [None, None] and not pending
-
-    asyncio.run(book())
+        SharedClient(Remote(config)).lock("work").acquire(timeout=0)
 
 
 def test_a_client_reads_its_own_writes(cluster):
     for number in range(200):
-        SharedClient(cluster).map("map").put("key", number)
+        AsyncSharedClient(cluster).map("map").put("key", number)
         assert SharedClient(cluster).map("map")["key"] == number
-        Client(cluster, Stock).add("nails")
-        assert Client(cluster, Stock).everything().wait() == {"nails": number + 1}
+        AsyncClient(cluster, Stock).add("nails")
+        assert Client(cluster, Stock).everything() == {"nails": number + 1}
 
 
 def test_flush_and_the_end_of_with_raise_a_refusal_once(cluster):
-    shared = SharedClient(cluster)
+    shared = AsyncSharedClient(cluster)
     shared.map("seats").compare_and_set("1a", 7, "ann")
     with pytest.raises(TimeoutError):  # leaving a queue does not swallow the failure
-        shared.queue("jobs").take().wait(0)
+        shared.queue("jobs").take(timeout=0).wait()
     with pytest.raises(CloseError, match="another version") as raised:
         shared.flush().wait()
     assert (raised.value.failed, raised.value.unknown) == (1, 0)
     with pytest.raises(CloseError, match="raised KeyError") as raised, cluster:
         guard = shared.lock("work").acquire().wait()
-        Client(cluster, Stock).take("nails")
+        AsyncClient(cluster, Stock).take("nails")
     assert raised.value.failed == 1 and not guard.is_held()
 
 
@@ -269,20 +202,20 @@ def test_the_options_of_pysyncobj_raise_unless_the_method_has_them(config):
             return timeout
 
     with RaftNode(config, "a", Timer) as node:
-        with pytest.raises(TypeError, match="Timer.add has no parameter 'sync'.*wait"):
+        with pytest.raises(TypeError, match="Timer.add has no parameter 'sync'.*AsyncClient"):
             Client(node).add("nails", sync=True)
-        assert Client(node).set(timeout=5).wait() == 5
+        assert Client(node).set(timeout=5) == 5
 
 
 PRELUDE = """
 import sys
-from kontiki_raft import Client, Config, RaftNode, Remote, SharedClient
+from kontiki_raft import AsyncClient, AsyncSharedClient, Config, RaftNode, Remote, SharedClient
 from support import Stock
 config = Config.local(["a"])
 node = RaftNode(config, "a", Stock, shared=True)
 node.start()
 cluster = eval(sys.argv[1])
-stock = Client(cluster, Stock)
+stock = AsyncClient(cluster, Stock)
 """
 CLUSTERS = pytest.mark.parametrize("source", ["node", "Remote(config)"])
 
@@ -297,7 +230,7 @@ except KeyError:
 for _ in range(3000):
     stock.take("nails")
 stock.everything().wait()
-SharedClient(cluster).queue("jobs").push("x" * 300_000)
+AsyncSharedClient(cluster).queue("jobs").push("x" * 300_000)
 input()
 """
     # A busy machine also warns that the state machine is behind, and reports the end of this.
@@ -309,7 +242,7 @@ input()
 
 def test_close_counts_a_failure_that_was_logged_earlier(config, node, caplog):
     remote = Remote(config)
-    Client(remote, Stock).add()
+    AsyncClient(remote, Stock).add()
     eventually(lambda: "needs the argument" in caplog.text)
     with pytest.raises(CloseError, match="needs the argument") as raised:
         remote.close()
@@ -326,7 +259,7 @@ def test_the_exit_reports_an_exception_that_nobody_has_read(spawn, source):
 ENDS = {
     "kept = stock.take('nails'); stock.everything().wait()": 120,
     # The thread keeps the global variables, so that nothing drops the result.
-    "import threading; kept = SharedClient(cluster).queue('q').push('x' * 300_000)\n"
+    "import threading; kept = AsyncSharedClient(cluster).queue('q').push('x' * 300_000)\n"
     "threading.Thread(target=lambda: threading.Event().wait(), daemon=True).start()": 120,
     "stock.take('nails'); 1 / 0": 1,
     "try: stock.take('nails').wait()\nexcept KeyError: pass": 0,
@@ -361,13 +294,13 @@ started.wait()
 @pytest.mark.parametrize(
     ("method", "key", "problem"),
     [
-        ("add", 1, "after Users.add, the state cannot be saved"),
+        ("add", "1", "after Users.add, the state cannot be saved"),
         ("get", "1", "the query Users.get has changed the state"),
     ],
 )
 def test_a_method_that_spoils_the_state_is_logged_at_once(config, caplog, method, key, problem):
     with RaftNode(config, "a", Users) as node:
-        getattr(Client(node), method)(key).wait()
+        getattr(Client(node), method)(key)
     assert problem in caplog.text
 
 
@@ -377,7 +310,7 @@ def test_the_checks_of_the_state_and_of_old_guards_become_rare(node, monkeypatch
     saved, encode_state = [], _native.encode_state
     monkeypatch.setattr(_native, "encode_state", lambda *it: saved.append(1) or encode_state(*it))
     for _ in range(500):
-        Client(node).add("nails").wait()
+        Client(node).add("nails")
     assert 1 < len(saved) < 20
 
     class Held:
@@ -395,29 +328,34 @@ def test_the_checks_of_the_state_and_of_old_guards_become_rare(node, monkeypatch
 
 @pytest.mark.parametrize("waits", [True, False])
 def test_a_block_returns_a_job_whose_transaction_has_failed(cluster, waits):
-    shared = SharedClient(cluster, timeout=10)
+    shared = AsyncSharedClient(cluster, timeout=10)
     queue = shared.queue("jobs")
     queue.push(1)
-    with queue.take().wait() as job, contextlib.suppress(Conflict):
-        pending = shared.transaction().if_version(shared.map("m"), "k", 7).done(job).commit()
-        if waits:
-            pending.wait()
-    assert queue.take().wait().attempt == 2
-    with contextlib.suppress(Conflict):
-        pending.wait()
+
+    async def main():
+        async with await queue.take() as job:
+            pending = shared.transaction().if_version(shared.map("m"), "k", 7).done(job).commit()
+            if waits:
+                with pytest.raises(Conflict):
+                    await pending
+        assert (await queue.take()).attempt == 2
+        with pytest.raises(Conflict):
+            await pending
+
+    asyncio.run(main())
 
 
 def test_a_request_id_refuses_a_second_command(node):
     stock = Client(node, request_id="order")
-    assert [stock.add("nails").wait(), stock.add("nails").wait()] == [1, 1]
-    for other in [stock.add("screws"), Client(node, request_id="order").take("nails")]:
+    assert [stock.add("nails"), stock.add("nails")] == [1, 1]
+    for other, item in [(stock.add, "screws"), (Client(node, request_id="order").take, "nails")]:
         with pytest.raises(Refused, match="its request id belongs to another command"):
-            other.wait()
-    assert stock.everything().wait() == {"nails": 1}
+            other(item)
+    assert stock.everything() == {"nails": 1}
 
 
 def test_a_node_without_the_structures_names_the_remedy(config):
     with RaftNode(config, "a", Stock) as node:
         for cluster in [node, Remote(config)]:
             with pytest.raises(Refused, match="shared=True"):
-                SharedClient(cluster).counter("visits").add().wait()
+                SharedClient(cluster).counter("visits").add()

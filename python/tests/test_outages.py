@@ -6,15 +6,24 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import NAMES, eventually
 
-from kontiki_raft import CloseError, Config, Lost, RequestError, Shared, SharedClient, Unavailable
+from kontiki_raft import (
+    AsyncSharedClient,
+    CloseError,
+    Config,
+    Lost,
+    RequestError,
+    Shared,
+    SharedClient,
+    Unavailable,
+)
+from support import NAMES, eventually
 
 
 @pytest.fixture
 def nodes(start):
     nodes = start(Shared, Config.local(NAMES).replace(request_timeout_ms=1500))
-    SharedClient(nodes[0], timeout=40).flush().wait()
+    SharedClient(nodes[0], timeout=40).flush()
     return nodes
 
 
@@ -26,27 +35,29 @@ def stop(nodes):
 def test_only_a_loop_without_a_timeout_survives_the_loss_of_its_job(nodes, caplog):
     queue, patient = (SharedClient(nodes[0], timeout=it).queue("jobs") for it in [None, 40])
     for number in range(3):
-        patient.push(number).wait()
-    in_loop, *others = next(iter(queue)), next(iter(patient)), queue.take().wait()
+        patient.push(number)
+    loops = [iter(queue), iter(patient)]
+    in_loop, *others = *map(next, loops), queue.take()
     stop(nodes[1:])
     with in_loop:
-        in_loop.lost().wait(timeout=40)
+        in_loop.lost(timeout=40)
     assert "the end of a job of the queue 'jobs' is unconfirmed" in caplog.text
     for job in others:
         with pytest.raises(Lost), job:
-            job.lost().wait(timeout=40)
+            job.lost(timeout=40)
 
 
 def test_a_job_of_a_loop_ends_without_an_answer_and_is_done_after_the_outage(nodes, caplog):
     queue = SharedClient(nodes[0], timeout=40).queue("jobs")
-    queue.push(1).wait()
-    with next(iter(SharedClient(nodes[0], lease=3600).queue("jobs"))):
+    queue.push(1)
+    loop = iter(SharedClient(nodes[0], lease=3600).queue("jobs"))
+    with next(loop):
         stop(nodes[1:])
     assert "unconfirmed" not in caplog.text
     for node in nodes[1:]:
         node.start()
-    eventually(lambda: not queue.jobs("running").wait())
-    assert queue.waiting().wait() == 0
+    eventually(lambda: not queue.jobs("running"))
+    assert queue.waiting() == 0
 
 
 def test_a_loop_raises_with_a_timeout_and_after_its_node_has_stopped(nodes, caplog):
@@ -77,14 +88,14 @@ def test_a_key_is_held_again_after_an_outage_and_ends_with_its_loop(nodes, caplo
         if len(tokens) == 2:
             break
         stop(nodes[1:])
-        key.lost().wait(timeout=40)
+        key.lost(timeout=40)
         threading.Thread(target=end_the_outage, daemon=True).start()
     assert tokens[0] < tokens[1]
     eventually(lambda: "web" not in services)
 
 
 def test_a_cancelled_singleton_releases_its_lock(nodes):
-    lock = SharedClient(nodes[0]).lock("leader")
+    lock = AsyncSharedClient(nodes[0]).lock("leader")
 
     async def lead(has_started):
         async for guard in lock.campaign():
@@ -114,7 +125,7 @@ def test_a_log_handler_that_blocks_delays_no_task(nodes, caplog):
         asyncio.get_running_loop().call_later(0.1, stop, nodes[1:])
         await asyncio.wait_for(guard.lost(), 20)
 
-    shared, handler = SharedClient(nodes[0]), Blocking()
+    shared, handler = AsyncSharedClient(nodes[0]), Blocking()
     guard = shared.lock("work").acquire().wait()
     logging.getLogger("kontiki").addHandler(handler)
     try:
@@ -146,14 +157,14 @@ def test_greenlets_wait_for_each_other_at_a_member_and_at_a_remote_client(spawn,
         def add(cluster):
             with SharedClient(cluster).lock("stock"):
                 gevent.sleep(0.001)
-                return Client(cluster, Stock).add("nails").wait()
+                return Client(cluster, Stock).add("nails")
         greenlets = [gevent.spawn(add, it) for it in [node, Remote(config)] * 10]
         print(sorted(it.get() for it in greenlets) == list(range(1, 21)), events.get().node)
         queue = SharedClient(node).queue("jobs")
         with gevent.Timeout(0.1, False):
-            queue.take().wait()
-        queue.push(1).wait()
-        print(queue.waiting().wait())
+            queue.take()
+        queue.push(1)
+        print(queue.waiting())
         # This greenlet starts during the exit, and must not block it.
         node.stop()
         atexit.register(gevent.spawn, next, SharedClient(Remote(config)).map("flags").watch())
@@ -163,7 +174,7 @@ def test_greenlets_wait_for_each_other_at_a_member_and_at_a_remote_client(spawn,
 
 def test_close_ends_a_watch_that_waits(nodes):
     async def main():
-        watch = SharedClient(nodes[0]).map("flags").watch()
+        watch = AsyncSharedClient(nodes[0]).map("flags").watch()
         async for _ in watch:
             asyncio.get_running_loop().call_later(0.05, watch.close)
 

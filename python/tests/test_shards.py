@@ -4,9 +4,18 @@ import asyncio
 import threading
 
 import pytest
-from support import eventually
 
-from kontiki_raft import Config, RaftNode, Remote, Request, RequestError, Shared, SharedClient
+from kontiki_raft import (
+    AsyncSharedClient,
+    Config,
+    RaftNode,
+    Remote,
+    Request,
+    RequestError,
+    Shared,
+    SharedClient,
+)
+from support import eventually
 
 
 @pytest.fixture
@@ -20,7 +29,7 @@ def start(shards):
 
     def work(shard):
         numbers.add(shard.number)
-        shard.wanted_back().wait()
+        shard.wanted_back()
         numbers.remove(shard.number)
 
     thread = threading.Thread(target=shards.run, args=[work], daemon=True)
@@ -52,14 +61,14 @@ def test_an_exception_ends_all_work_and_is_raised(node):
         started.wait()
         if shard.number == 0:
             raise KeyError("broken")
-        shard.wanted_back().wait()
-        SharedClient(node).transaction().if_held(shard).commit().wait()
+        shard.wanted_back()
+        SharedClient(node).transaction().if_held(shard).commit()
         finished.append(shard.number)
 
     with pytest.raises(KeyError, match="broken"):
         SharedClient(node).shards("work", 3).run(work)
     assert sorted(finished) == [1, 2]
-    eventually(lambda: SharedClient(node).list().wait() == [])
+    eventually(lambda: SharedClient(node).list() == [])
 
 
 def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):
@@ -71,7 +80,7 @@ def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):
             await shard.wanted_back()
             await numbers.put(shard.is_held())
 
-        task = asyncio.create_task(SharedClient(node).shards("work", 2).run_async(work))
+        task = asyncio.create_task(AsyncSharedClient(node).shards("work", 2).run(work))
         assert {await numbers.get(), await numbers.get()} == {0, 1}
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -79,13 +88,13 @@ def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):
         assert [numbers.get_nowait(), numbers.get_nowait()] == [True, True]
 
     asyncio.run(main())
-    eventually(lambda: SharedClient(node).list().wait() == [])
+    eventually(lambda: SharedClient(node).list() == [])
 
 
 def test_work_that_hangs_ends_the_run_of_a_client_with_a_watchdog(node):
     with pytest.raises(RequestError, match="keep_alive"):
         SharedClient(node, watchdog=0.3).shards("work", 2).run(lambda _: threading.Event().wait())
-    eventually(lambda: SharedClient(node).list().wait() == [])
+    eventually(lambda: SharedClient(node).list() == [])
 
 
 def test_a_node_waits_until_it_is_up_is_down_or_has_crashed():
