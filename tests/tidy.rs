@@ -300,6 +300,18 @@ fn imports_have_no_circles() {
     assert!(circles.is_empty(), "these modules use each other: {circles:#?}");
 }
 
+#[test]
+fn imports_of_the_python_module_have_no_circles() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let as_library = |(path, text): (PathBuf, String)| {
+        (source.join(path.file_name().expect("a file")), code(&text))
+    };
+    let imports = imports::imports(&sources("python/src").into_iter().map(as_library).collect());
+    assert!(imports.values().any(|used| used.len() > 3), "found only {imports:?}");
+    let circles = imports::circles(imports);
+    assert!(circles.is_empty(), "these modules use each other: {circles:#?}");
+}
+
 /// Returns the code of each file of the library.
 fn library_sources() -> BTreeMap<PathBuf, String> {
     // The compiler limits the program to the public API.

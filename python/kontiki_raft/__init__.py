@@ -5,11 +5,11 @@ The manual is `docs/python.md` in the repository of Kontiki.
 
 from typing import TYPE_CHECKING
 
-from .claims import Terms
-from .client import Client, ClientOf
+from .claims import AsyncTerms, Terms
+from .client import AsyncClient, AsyncClientOf, Client, ClientOf
 from .config import Config, Event, Events, FaultInjector
-from .counters import Counter
-from .endless import Endless
+from .counters import AsyncCounter, Counter
+from .endless import AsyncEndless, Endless
 from .errors import (
     Busy,
     CloseError,
@@ -26,19 +26,35 @@ from .errors import (
     Unavailable,
     Unknown,
 )
-from .locks import Guard, Lock, Owner
-from .maps import Changes, HeldKey, Map, Prefix, Versioned
+from .locks import AsyncGuard, AsyncLock, Guard, Lock, Owner
+from .maps import AsyncHeldKey, AsyncMap, AsyncPrefix, Changes, HeldKey, Map, Prefix, Versioned
 from .node import RaftNode, Remote, Shared
 from .pending import Pending
-from .queues import Job, ListedJob, Queue, SetAsideJob
+from .queues import AsyncJob, AsyncQueue, Job, ListedJob, Queue, SetAsideJob
 from .replicated import Replicated, command, query
 from .request import Reply, Request
-from .shards import Shard, Shards
-from .shared import LockDelay, SharedClient, Structure
+from .shards import AsyncShard, AsyncShards, Shard, Shards
+from .shared import AsyncSharedClient, LockDelay, SharedClient, Structure
 from .status import Entry, Member, Status
-from .transaction import Committed, Transaction
+from .transaction import AsyncTransaction, Committed, Transaction
 
 __all__ = [
+    "AsyncClient",
+    "AsyncClientOf",
+    "AsyncCounter",
+    "AsyncEndless",
+    "AsyncGuard",
+    "AsyncHeldKey",
+    "AsyncJob",
+    "AsyncLock",
+    "AsyncMap",
+    "AsyncPrefix",
+    "AsyncQueue",
+    "AsyncShard",
+    "AsyncShards",
+    "AsyncSharedClient",
+    "AsyncTerms",
+    "AsyncTransaction",
     "Busy",
     "Changes",
     "Client",

@@ -8,7 +8,7 @@ from . import _outcome
 from ._native import encode
 from ._runtime import logger
 from .errors import Fatal
-from .replicated import Replicated, kind_of, parameters_of, values_of
+from .replicated import Replicated, attributes_in, kind_of, parameters_of, values_of
 
 # These depend on the machine, so the other nodes may have applied the command.
 _FATAL = (Fatal, MemoryError, RecursionError)
@@ -36,7 +36,7 @@ class Driver:
         if not isinstance(state, Replicated):
             raise TypeError(f"{type(state).__name__} is not a subclass of Replicated")
         if type(state).snapshot is Replicated.snapshot and not hasattr(state, "_kontiki_initial"):
-            state._kontiki_initial = json.loads(state.snapshot())
+            state._kontiki_initial = attributes_in(state.snapshot())
         return state
 
     def signatures(self) -> dict[str, object]:

@@ -2,9 +2,10 @@
 
 import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypedDict, TypeVar, overload
 
 from . import _native, _outcome
+from ._waiting import check_may_block
 from .errors import RequestError
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
@@ -12,17 +13,27 @@ from .replicated import Replicated, kind_of, parameters_of
 
 S = TypeVar("S", bound=Replicated)
 
-# The type of a client, as in `stock: ClientOf[Stock]`. Python cannot derive one class from the
-# methods of another. So type checkers take a client for the class itself, whose commands and
-# queries return a `Pending` (`_Method` in `replicated`).
-ClientOf: TypeAlias = type[S]
+# The types of clients, as in `stock: ClientOf[Stock]`. Python cannot derive one class from the
+# methods of another. So type checkers take a `Client` for an instance of the replicated class. They
+# take an `AsyncClient` for the class itself, whose methods return a `Pending` (`_Method`).
+ClientOf: TypeAlias = Annotated[S, "Client"]
+AsyncClientOf: TypeAlias = type[S]
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _Options(TypedDict, total=False):
+        timeout: float | None
+        local: bool
+        request_id: str | None
+
 
 # The options that PySyncObj adds to each command.
 _FOREIGN_OPTIONS = frozenset(["sync", "callback", "timeout"])
 
 
 class _Client:
-    """Implements `Client`. In one class, mypy would prefer `__init__` to the typed `__new__`."""
+    """Implements both clients. In their classes, mypy would prefer `__init__` to `__new__`."""
 
     def __init__(
         self,
@@ -40,7 +51,7 @@ class _Client:
         self._class = cls
         self._options = (timeout, local, request_id)
 
-    def __getattr__(self, name: str) -> Callable[..., Pending[Any]]:
+    def __getattr__(self, name: str) -> Callable[..., Any]:
         kind = None if name == "_class" else kind_of(self._class, name)
         if kind is None:
             raise AttributeError(f"the replicated class has no command or query {name!r}")
@@ -54,53 +65,59 @@ class _Client:
                 _check_options(cls, name, _FOREIGN_OPTIONS.intersection(kwargs))
             return Pending(send(args, kwargs), convert)
 
-        vars(self)[name] = call
-        return call
+        def block(*args: object, **kwargs: object) -> Any:
+            check_may_block("AsyncClient")
+            return call(*args, **kwargs).wait()
+
+        vars(self)[name] = method = block if isinstance(self, Client) else call
+        return method
 
 
 class Client(_Client):
-    """Has one method for each command and query of the class. Each returns a `Pending`.
+    """Has one method for each command and query of the class. Each blocks until its result.
 
-    Commands take effect in their order. `state` is needed unless the node was given a class. With
-    `local`, queries read this node without asking the leader. With `request_id`, the client is
-    for one command, which is applied once, even if it is sent again. Any other raises `Refused`.
+    `state` is needed unless the node was given a class. With `local`, queries read this node
+    without asking the leader. With `request_id`, the client is for one command, which is applied
+    once, even if it is sent again. Any other raises `Refused`.
     """
 
     if TYPE_CHECKING:
 
         @overload
         def __new__(  # type: ignore[misc]
-            cls,
-            cluster: RaftNode | Remote,
-            state: type[S],
-            *,
-            timeout: float | None = None,
-            local: bool = False,
-            request_id: str | None = None,
+            cls, cluster: RaftNode | Remote, state: type[S], **options: Unpack[_Options]
         ) -> ClientOf[S]: ...
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls, cluster: RaftNode[S], state: None = None, **options: Unpack[_Options]
+        ) -> ClientOf[S]: ...
+        def __new__(cls, *args: Any, **kwargs: Any) -> Any: ...
+
+
+class AsyncClient(_Client):
+    """A `Client` whose methods return a `Pending` at once. Commands take effect in their order."""
+
+    if TYPE_CHECKING:
 
         @overload
         def __new__(  # type: ignore[misc]
-            cls,
-            cluster: RaftNode[S],
-            state: None = None,
-            *,
-            timeout: float | None = None,
-            local: bool = False,
-            request_id: str | None = None,
-        ) -> ClientOf[S]: ...
-
+            cls, cluster: RaftNode | Remote, state: type[S], **options: Unpack[_Options]
+        ) -> AsyncClientOf[S]: ...
+        @overload
+        def __new__(  # type: ignore[misc]
+            cls, cluster: RaftNode[S], state: None = None, **options: Unpack[_Options]
+        ) -> AsyncClientOf[S]: ...
         def __new__(cls, *args: Any, **kwargs: Any) -> Any: ...
 
 
 def _check_options(cls: type, name: str, options: frozenset[str]) -> None:
-    """A caller with `sync=True` does not wait, so it would never see that the node refuses it."""
+    """A caller with `callback=` does not wait, so it would never see the refusal."""
     parameters = parameters_of(getattr(cls, name))
     unknown = sorted(options.difference(parameters))
     if unknown and not any(it.kind == it.VAR_KEYWORD for it in parameters.values()):
         raise TypeError(
-            f"{cls.__name__}.{name} has no parameter {unknown[0]!r}. The call returns a Pending: "
-            "use .wait(), .wait(timeout) or await"
+            f"{cls.__name__}.{name} has no parameter {unknown[0]!r}. A Client blocks, an "
+            "AsyncClient returns a Pending, and both take a timeout when you create them"
         )
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from . import node
 from ._runtime import logger
-from .client import Client
+from .client import AsyncClient
 from .config import Config
 from .errors import CloseError, RequestError
 from .pending import Pending
@@ -18,6 +18,8 @@ from .replicated import Replicated, command, query
 
 # Time for which a check waits for the leader before it reads the own copy, in seconds.
 _READ_SECONDS = 2.0
+# Further nodes become learners. The order of the names decides, so that all processes agree.
+_MAX_VOTERS = 9
 _ROLES = {"leader": "leader", "candidate": "candidate", "pre-candidate": "candidate"}
 
 
@@ -53,7 +55,11 @@ class RaftNode:
     ) -> None:
         keys = config if isinstance(config, Mapping) else json.loads(Path(config).read_bytes())
         if "nodes" not in keys:
-            config = {"nodes": {key: it for key, it in keys.items() if key != "leader"}}
+            nodes = {key: it for key, it in keys.items() if key != "leader"}
+            for key in sorted(nodes, key=lambda it: (len(it), it))[_MAX_VOTERS:]:
+                own = nodes[key] if isinstance(nodes[key], Mapping) else {"host": nodes[key]}
+                nodes[key] = {"role": "learner", **own}
+            config = {"nodes": nodes}
         settings = Config(config)
         if "nodes" not in keys and not settings._config.uses_only_loopback():
             # This format has no place for a secret.
@@ -65,8 +71,8 @@ class RaftNode:
         self.name = name
         self._log = _Log()
         self._node = node.RaftNode(settings, name, self._new_log)
-        self._client = Client(self._node, _Log)
-        self._reader = Client(self._node, _Log, timeout=_READ_SECONDS)
+        self._client = AsyncClient(self._node, _Log)
+        self._reader = AsyncClient(self._node, _Log, timeout=_READ_SECONDS)
         self._lock = threading.RLock()  # a signal handler may call `stop`
         self._stopped = threading.Event()
         self._is_started = self._is_paused = False

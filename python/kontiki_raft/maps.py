@@ -1,18 +1,20 @@
 """Maps, their watches, and held keys."""
 
 import contextlib
-import sys
-from collections.abc import ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from . import _native, _runtime
 from ._native import decode, encode_stored
 from ._step import MAX_STEPS, _Step
 from ._typing import V
-from .claims import Terms, _Claim
-from .endless import Endless
+from ._waiting import Asynchronous, Blocking, Waiting, call, check_may_block, run
+from .claims import AsyncTerms, Terms, _AsyncClaim, _BlockingClaim, _Claim
+from .endless import AsyncEndless, Endless
 from .errors import Refused
-from .pending import Pending, _PendingClaim
+from .pending import Pending, _PendingClaim, limited
+
+K = TypeVar("K", bound="_HeldKey")
 
 _NO_DEFAULT: Any = object()
 
@@ -52,89 +54,73 @@ else:  # Python 3.10 has no generic named tuples
             return self.version
 
 
-class HeldKey(_Claim):
-    """A key that exists until `release`, the end of its `with` block, or that of its process."""
-
+class _HeldKey(_Claim):
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
         _runtime.current().keep(claim)
 
+    @call
     def release(self) -> Pending[None]:
         return self._finish()
 
 
-# A frame, and the position of the instruction that it executes.
-_Instruction = tuple[int, int]
+class HeldKey(_HeldKey, _BlockingClaim):
+    """A key that exists until `release`, the end of its `with` block, or that of its process."""
 
 
-def _instruction_of_caller() -> _Instruction:
-    frame = sys._getframe(1).f_back
-    return (id(frame), frame.f_lasti if frame else 0)
+class AsyncHeldKey(_HeldKey, _AsyncClaim):
+    """A `HeldKey` for `async with`, whose calls return a `Pending`."""
 
 
-class _Keys(KeysView[str]):
-    """`dict(map)` and `**map` iterate over these, and then read each key, all in one instruction.
-
-    They receive the values of this iteration, so that they get one version of the map.
-    """
-
-    def __init__(self, keys: "Prefix[Any]", created_by: _Instruction) -> None:
-        super().__init__(keys)
-        self._keys, self._created_by = keys, created_by
-
-    def __iter__(self) -> Iterator[str]:
-        copy = self._keys.copy()
-        keys = list(copy)
-        if copy and _instruction_of_caller() == self._created_by:
-            self._keys._being_copied[self._created_by] = copy
-        return iter(keys)
-
-
-class Prefix(Mapping[str, V]):
-    """The keys of a map that start with a text, with their whole names.
-
-    The operations of a mapping block. The methods that return a `Pending` do not.
-    """
-
+class _Prefix(Waiting, Generic[V]):
     def __init__(self, client: _native.Structures, name: str, prefix: str) -> None:
         self._client = client
         self.name = name
         self._prefix = prefix
-        self._being_copied: dict[_Instruction, dict[str, V]] = {}
 
+    @call
     def read(self, key: str) -> Pending[Versioned[V] | None]:
-        call = self._client.get(self.name, key)
+        """Returns the value with its version, or `None` if the key is missing."""
         convert = _versioned if key.startswith(self._prefix) else lambda _: None
-        return Pending(call, convert)._for_caller(blocks_if_unused=False)
+        return Pending(self._client.get(self.name, key), convert)
 
+    @call
     def count(self) -> Pending[int]:
         """Returns the number of keys, without reading them."""
         return Pending(self._client.count_keys(self.name, self._prefix), decode)
 
+    @call
     def times_left(self) -> Pending[dict[str, float]]:
         """Returns the seconds that each expiring key has left."""
         return Pending(self._client.times_left(self.name, self._prefix), decode)
 
+    @call
     def remove_all(self) -> Pending[int]:
         """Removes all these keys in one command. Returns their number."""
         return Pending(self._client.remove_all(self.name, self._prefix), decode)
 
-    def changes_since(self, version: int, key: str | None = None) -> Pending[Changes[V]]:
+    @call
+    def changes_since(
+        self, version: int, key: str | None = None, *, timeout: float | None = None
+    ) -> Pending[Changes[V]]:
         """Waits for changes of all keys or one key. Version 0 returns everything at once."""
         self._check_key(key)
-        return Pending(self._watch(version, key), _changes)
+        client, timeout = limited(self._client, timeout)
+        return Pending(self._watch(client, version, key), _changes, timeout)
 
     def _check_key(self, key: str | None) -> None:
         if key is not None and not key.startswith(self._prefix):
             raise ValueError(f"the key {key!r} does not start with the prefix {self._prefix!r}")
 
-    def _watch(self, version: int, key: str | None) -> _native.Call:
+    def _watch(self, client: _native.Structures, version: int, key: str | None) -> _native.Call:
         if key is None:
-            return self._client.changes_since(self.name, self._prefix, version)
-        return self._client.key_changes_since(self.name, key, version)
+            return client.changes_since(self.name, self._prefix, version)
+        return client.key_changes_since(self.name, key, version)
 
-    def watch(self, version: int = 0, key: str | None = None) -> Endless[Changes[V]]:
-        """Returns the changes without end, for `for` or `async for`."""
+    def _all_changes(
+        self, version: int, key: str | None
+    ) -> tuple[Callable[[], Pending[Changes[V]]], str, float | None]:
+        """Returns the arguments of `Endless`."""
         self._check_key(key)
 
         def advance(encoded: _native.EncodedChanges) -> Changes[V]:
@@ -143,15 +129,20 @@ class Prefix(Mapping[str, V]):
             version = changes.version
             return changes
 
-        what, timeout = f"changes of the map {self.name!r}", self._client.timeout
-        return Endless(lambda: Pending(self._watch(version, key), advance), what, timeout)
+        what, client = f"changes of the map {self.name!r}", self._client
+        return lambda: Pending(self._watch(client, version, key), advance), what, client.timeout
+
+
+class Prefix(_Prefix[V], Blocking, Mapping[str, V]):
+    """The keys of a map that start with a text, with their whole names."""
+
+    def watch(self, version: int = 0, key: str | None = None) -> Endless[Changes[V]]:
+        """Returns the changes without end."""
+        return Endless(*self._all_changes(version, key))
 
     def copy(self) -> dict[str, V]:
-        """Returns all keys at one version."""
-        return {key: found.value for key, found in self.changes_since(0).wait().changed.items()}
-
-    def keys(self) -> KeysView[str]:
-        return _Keys(self, _instruction_of_caller())
+        """Returns all keys at one version. `dict(map)` would read them one by one."""
+        return {key: found.value for key, found in self.changes_since(0).changed.items()}
 
     def items(self) -> ItemsView[str, V]:
         return self.copy().items()
@@ -160,13 +151,7 @@ class Prefix(Mapping[str, V]):
         return self.copy().values()
 
     def __getitem__(self, key: str) -> V:
-        if self._being_copied:
-            instruction = _instruction_of_caller()
-            if key in (rest := self._being_copied.get(instruction, {})):
-                if len(rest) == 1:
-                    del self._being_copied[instruction]
-                return rest.pop(key)
-        found = self.read(key).wait()
+        found = self.read(key)
         if found is None:
             raise KeyError(key)
         return found.value
@@ -175,15 +160,19 @@ class Prefix(Mapping[str, V]):
         return iter(self.copy())
 
     def __len__(self) -> int:
-        return self.count().wait()
+        return self.count()
 
 
-class Map(Prefix[V], MutableMapping[str, V]):
-    """A mapping whose operations block. The methods that return a `Pending` do not.
+class AsyncPrefix(_Prefix[V], Asynchronous):
+    """A `Prefix` whose calls return a `Pending`. It is no mapping."""
 
-    Values are copies, and iteration reads the whole map. Only one client can `pop` a value, or win
-    a `setdefault`. `update` and `clear` change as many keys together as fit into a transaction.
-    """
+    def watch(self, version: int = 0, key: str | None = None) -> AsyncEndless[Changes[V]]:
+        """Returns the changes without end."""
+        return AsyncEndless(*self._all_changes(version, key))
+
+
+class _Map(_Prefix[V], Generic[K, V]):
+    _key_class: type[K]
 
     def __init__(self, client: _native.Structures, name: str, ttl: float | None) -> None:
         super().__init__(client, name, "")
@@ -191,68 +180,126 @@ class Map(Prefix[V], MutableMapping[str, V]):
         # The keys that `popitem` tries next, so that it need not read the map for each one.
         self._keys_to_pop: list[str] = []
 
-    def prefix(self, prefix: str) -> Prefix[V]:
-        """Returns the keys that start with a text, to read and to watch them."""
-        return Prefix(self._client, self.name, prefix)
-
+    @call
     def put(self, key: str, value: V) -> Pending[int]:
         """Returns the new version."""
-        call = self._client.put(self.name, key, encode_stored(value, "value"), self._ttl)
-        return Pending(call, decode)
+        text = encode_stored(value, "value")
+        return Pending(self._client.put(self.name, key, text, self._ttl), decode)
 
+    @call
     def compare_and_set(self, key: str, version: int | None, value: V) -> Pending[int | None]:
         """Writes if the key has this version, or is absent for `None`. Returns the new version."""
         text = encode_stored(value, "value")
-        call = self._client.compare_and_set(self.name, key, version, text, self._ttl)
-        return Pending(call, decode)._for_caller(blocks_if_unused=False)
+        sent = self._client.compare_and_set(self.name, key, version, text, self._ttl)
+        return Pending(sent, decode)
 
+    async def _modify(self, key: str, function: Callable[[V], V], default: V) -> V:
+        initial = None if default is _NO_DEFAULT else encode_stored(default, "default")
+        while True:
+            found = await self._result(_Map.read(self, key))
+            if found is None and initial is None:
+                raise KeyError(key)
+            # Each attempt gets its own copy of the default, because the function may change it.
+            value = function(found.value if found else decode(initial or ""))
+            if value is None:
+                raise TypeError("the function must return the new value, which cannot be None")
+            if await self._result(
+                _Map.compare_and_set(self, key, found.version if found else None, value)
+            ):
+                return value
+
+    @call
     def remove(self, key: str, version: int | None = None) -> Pending[bool]:
         """Removes the key, if it has this version. Returns whether it did."""
         return Pending(self._client.remove(self.name, key, version), decode)
 
+    @call
     def time_left(self, key: str) -> Pending[float | None]:
         """Returns the seconds until a key expires, or `None` if it does not or is missing."""
         return Pending(self._client.time_left(self.name, key), decode)
 
+    @call
     def renew(self, key: str, ttl: float) -> Pending[bool]:
         """Lets a key expire after `ttl` seconds, and wakes no watcher. False if it is missing."""
         return Pending(self._client.renew(self.name, key, ttl), decode)
 
-    def hold(self, key: str, value: V) -> Pending[HeldKey]:
+    @call
+    def hold(self, key: str, value: V, *, timeout: float | None = None) -> Pending[K]:
         """Sets a key that ends with its guard or its process. A long outage ends it, too.
 
         It takes over the key of another holder. But after this client has lost the key, it waits
         for the end of that holder, and a write to the key raises `Lost`.
         """
-        name, text = self.name, encode_stored(value, "value")
-        return _PendingClaim(
-            lambda client: client.hold(name, key, text), HeldKey, self._client, f"the key {key!r}"
-        )._for_caller(blocks_if_unused=True)
+        client, timeout = limited(self._client, timeout)
+        sent = client.hold(self.name, key, encode_stored(value, "value"))
+        return _PendingClaim(sent, self._key_class, client, f"the key {key!r}", timeout)
 
-    def try_hold(self, key: str, value: V) -> Pending[HeldKey | None]:
+    @call
+    def try_hold(self, key: str, value: V) -> Pending[K | None]:
         """Like `hold`, but the result is `None` if the key exists."""
-        name, text = self.name, encode_stored(value, "value")
         return _PendingClaim(
-            lambda client: client.try_hold(name, key, text),
-            lambda output: None if isinstance(output, str) else HeldKey(output),
+            self._client.try_hold(self.name, key, encode_stored(value, "value")),
+            lambda output: None if isinstance(output, str) else self._key_class(output),
             self._client,
             f"the key {key!r}",
-        )._for_caller(blocks_if_unused=False)
+        )
+
+
+class AsyncMap(_Map[AsyncHeldKey, V], AsyncPrefix[V]):
+    """A `Map` whose calls return a `Pending`. It is no mapping."""
+
+    _key_class = AsyncHeldKey
+
+    def prefix(self, prefix: str) -> AsyncPrefix[V]:
+        """See `Map.prefix`."""
+        return AsyncPrefix(self._client, self.name, prefix)
+
+    async def modify(self, key: str, function: Callable[[V], V], default: V = _NO_DEFAULT) -> V:
+        """See `Map.modify`. This is a coroutine, because the function runs in your task."""
+        return await self._modify(key, function, default)
+
+    def keep_holding(self, key: str, value: V) -> AsyncTerms[AsyncHeldKey]:
+        """See `Map.keep_holding`."""
+        return AsyncTerms(lambda: self.hold(key, value), f"the key {key!r}", self._client.timeout)
+
+
+class Map(_Map[HeldKey, V], Prefix[V], MutableMapping[str, V]):
+    """A mapping whose values are copies. To change one, use `modify`.
+
+    Iteration reads the whole map. Only one client can `pop` a value, or win a `setdefault`.
+    `update` and `clear` change as many keys together as fit into a transaction.
+    """
+
+    _key_class = HeldKey
+
+    def prefix(self, prefix: str) -> Prefix[V]:
+        """Returns the keys that start with a text, to read and to watch them."""
+        return Prefix(self._client, self.name, prefix)
+
+    def modify(self, key: str, function: Callable[[V], V], default: V = _NO_DEFAULT) -> V:
+        """Replaces a value by `function(value)` atomically, and returns the new value.
+
+        The function runs again if another client has changed the key meanwhile. For a missing key,
+        it receives `default`. Without one, the call raises `KeyError`.
+        """
+        check_may_block()
+        return run(self._modify(key, function, default))
 
     def keep_holding(self, key: str, value: V) -> Terms[HeldKey]:
         """Holds the key for each round of a loop, without end. This suits a registry."""
-        return Terms(lambda: self.hold(key, value), f"the key {key!r}", self._client.timeout)
+        what = f"the key {key!r}"
+        return Terms(lambda: _Map.hold(self, key, value), what, self._client.timeout)
 
     def __setitem__(self, key: str, value: V) -> None:
-        self.put(key, value).wait()
+        self.put(key, value)
 
     def __delitem__(self, key: str) -> None:
-        if not self.remove(key).wait():
+        if not self.remove(key):
             raise KeyError(key)
 
     def pop(self, key: str, default: Any = _NO_DEFAULT) -> Any:
-        while found := self.read(key).wait():
-            if self.remove(key, found.version).wait():
+        while found := self.read(key):
+            if self.remove(key, found.version):
                 return found.value
         if default is _NO_DEFAULT:
             raise KeyError(key)
@@ -271,8 +318,8 @@ class Map(Prefix[V], MutableMapping[str, V]):
                 return key, self.pop(key)
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        while not (found := self.read(key).wait()):
-            if self.compare_and_set(key, None, default).wait():
+        while not (found := self.read(key)):
+            if self.compare_and_set(key, None, default):
                 return default
         return found.value
 
@@ -286,6 +333,7 @@ class Map(Prefix[V], MutableMapping[str, V]):
 
     def _write(self, steps: list[_Step], size: int = MAX_STEPS) -> None:
         """Commits the steps in transactions of this size, or in smaller ones after a refusal."""
+        check_may_block()
         for start in range(0, len(steps), size):
             part = steps[start : start + size]
             if len(part) == 1:
@@ -298,7 +346,7 @@ class Map(Prefix[V], MutableMapping[str, V]):
 
     def _write_one(self, step: _Step) -> None:
         if step.kind == "remove":
-            self.remove(step.key).wait()
+            self.remove(step.key)
         else:
             Pending(self._client.put(self.name, step.key, step.json, self._ttl), str).wait()
 

@@ -10,6 +10,7 @@ from ._driver import Driver
 from ._typing import State_co
 from .config import Config, ConfigSource
 from .errors import CloseError
+from .locks import Blocks
 from .pending import Pending
 from .replicated import Replicated
 from .request import Reply, reply_of, request_of
@@ -63,6 +64,7 @@ class RaftNode(Generic[State_co]):
     ) -> None:
         _runtime.begin()
         self._state = state
+        self._blocks: Blocks = {}
         factory = None if state is None or state is Shared else self._driver_factory(state)
         self._node = _native.Node(Config(config)._config, name, factory, shared or state is Shared)
         _runtime.begin(self)
@@ -114,6 +116,7 @@ class Remote:
 
     def __init__(self, config: ConfigSource) -> None:
         _runtime.begin_remote()
+        self._blocks: Blocks = {}
         self._remote = _native.Remote(Config(config)._config)
 
     def client_request(self, request: object) -> Pending[Reply]:

@@ -3,19 +3,19 @@
 import asyncio
 import contextlib
 import importlib
+import math
 import os
-import sys
 import time
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, NoReturn, TypeVar
 
 from . import _native, _runtime
-from ._uses import Use, use_of_result
 from .errors import Error
 
 T = TypeVar("T")
 
+_NO_VALUE = "a Pending is not its result: await it or call wait(), and use the result"
 # Maximum time for which an interrupted wait for a lock or a job waits to leave its queue.
 LEAVE_SECONDS = 1.0
 # Time that the cluster has to grant a free lock, even if the timeout of the wait is shorter. It is
@@ -44,16 +44,19 @@ class _Reminder:
 class Pending(Generic[T]):
     """A call that has been sent. A command continues even if nobody waits for it.
 
-    Its failure is logged then, and `flush`, `close` or `stop` raises it. In a condition or a
-    comparison, the object waits, and stands for its result.
+    Its failure is logged then, and `flush`, `close` or `stop` raises it. The object is not its
+    result, so a condition or a comparison with a value raises `TypeError`.
     """
 
-    __slots__ = ("_call", "_convert", "_is_awaited")
+    __slots__ = ("_call", "_convert", "_timeout")
 
-    def __init__(self, call: _native.Call, convert: Callable[[Any], T]) -> None:
+    def __init__(
+        self, call: _native.Call, convert: Callable[[Any], T], timeout: float | None = None
+    ) -> None:
         self._call = call
         self._convert = convert
-        self._is_awaited = False
+        # The limit of each wait.
+        self._timeout = None if timeout is None else _checked(timeout)
 
     def wait(self, timeout: float | None = None) -> T:
         """Blocks until the result is there. Raises `TimeoutError` after `timeout` seconds."""
@@ -61,7 +64,8 @@ class Pending(Generic[T]):
         return self._convert(self._block(timeout) if output is None else output)
 
     def _block(self, timeout: float | None) -> Any:
-        end = float("inf") if timeout is None else time.monotonic() + timeout
+        timeout = _shortest(timeout, self._timeout)
+        end = time.monotonic() + timeout
         while True:
             left = max(0.0, end - time.monotonic())
             if _runtime.uses_gevent():
@@ -71,58 +75,72 @@ class Pending(Generic[T]):
             if output is not None:
                 return output
             if left == 0:
-                raise TimeoutError(f"there is no result after {timeout} s; a command continues")
+                raise self._timed_out(timeout)
+
+    def _timed_out(self, seconds: float) -> TimeoutError:
+        rest = "; a command continues" if self._timeout is None else ""
+        return TimeoutError(f"there is no result after {seconds} s{rest}")
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._result().__await__()
 
     async def _result(self) -> T:
         loop, woken, token = asyncio.get_running_loop(), asyncio.Event(), next(_runtime.tokens)
-        wakers = _runtime.current().wakers
+        wakers, is_late = _runtime.current().wakers, False
+
+        def expire() -> None:
+            nonlocal is_late
+            is_late = True
+            woken.set()
+
+        timer = None if self._timeout is None else loop.call_later(self._timeout, expire)
         try:
             while True:
                 woken.clear()
                 wakers[token] = lambda: loop.call_soon_threadsafe(woken.set)
                 output = self._call.poll(token)
                 if output is not None:
-                    self._is_awaited = True
                     return self._convert(output)
+                if is_late:
+                    raise self._timed_out(self._timeout or 0)
                 await woken.wait()
         finally:
             wakers.pop(token, None)
+            if timer is not None:
+                timer.cancel()
 
-    def __bool__(self) -> bool:
-        return bool(self._wait_implicitly())
+    def __bool__(self) -> NoReturn:
+        raise TypeError(_NO_VALUE)
 
     def __eq__(self, other: object) -> bool:
-        return self is other if isinstance(other, Pending) else self._wait_implicitly() == other
+        if not isinstance(other, Pending):
+            raise TypeError(_NO_VALUE)
+        return self is other
 
     __hash__ = object.__hash__
 
-    def _for_caller(self, blocks_if_unused: bool) -> "Pending[T]":
-        """Waits if the program cannot, and returns the result if the program takes this for it."""
-        use = use_of_result(sys._getframe(1).f_back)
-        if use is Use.AS_VALUE:
-            return cast("Pending[T]", self._wait_implicitly())
-        if use is Use.NONE and blocks_if_unused:
-            self._wait_implicitly()
-        return self
 
-    def _wait_implicitly(self) -> T:
-        if not self._is_awaited and _is_in_event_loop():
-            raise RuntimeError(
-                "this call returns a Pending, and waiting for it would block the event loop: "
-                "await it, and use the result"
-            )
-        return self.wait()
+def _checked(timeout: float) -> float:
+    """Refuses -1 as well, with which `threading.Lock` waits without a limit."""
+    if not timeout >= 0:
+        raise ValueError(f"timeout must be at least 0 seconds, or None, not {timeout}")
+    return timeout
 
 
-def _is_in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+def _shortest(first: float | None, second: float | None) -> float:
+    return min(math.inf if first is None else first, math.inf if second is None else second)
+
+
+def limited(
+    client: _native.Structures, timeout: float | None
+) -> tuple[_native.Structures, float | None]:
+    """Returns the client and the timeout for the `Pending` of a wait for a claim or a change.
+
+    A short timeout could end before any answer, so the cluster decides about it.
+    """
+    if timeout is None or _checked(timeout) >= _ANSWER_SECONDS:
+        return client, timeout
+    return client.within(_shortest(timeout, client.timeout)), _ANSWER_SECONDS
 
 
 def _wait_in_greenlet(call: _native.Call, seconds: float) -> Any:
@@ -148,40 +166,29 @@ class _PendingClaim(Pending[T]):
     An interruption ends it, and releases its claim.
     """
 
-    __slots__ = ("_client", "_reminder", "_start")
+    __slots__ = ("_client", "_reminder")
 
     def __init__(
         self,
-        start: Callable[[_native.Structures], _native.Call],
+        call: _native.Call,
         convert: Callable[[Any], T],
         client: _native.Structures,
         what: str,
+        timeout: float | None = None,
     ) -> None:
-        super().__init__(start(client), convert)
+        super().__init__(call, convert, timeout)
         self._client = client
-        # `None` after the start of the wait.
-        self._start: Callable[[_native.Structures], _native.Call] | None = start
         self._reminder = _Reminder(
             f"nobody has waited for {what}, so this process has not received it. The call returns "
-            "a Pending at once: add .wait(), or await it"
+            "a Pending at once: await it, or use SharedClient"
         )
 
-    def _wait_implicitly(self) -> T:
-        self._reminder.dismiss()
-        return super()._wait_implicitly()
-
     def __await__(self) -> Generator[Any, None, T]:
-        self._start = None
         self._reminder.dismiss()
         return super().__await__()
 
     def wait(self, timeout: float | None = None) -> T:
-        start, self._start = self._start, None
         self._reminder.dismiss()
-        if start is not None and timeout is not None and timeout < _ANSWER_SECONDS:
-            # The cluster decides whether the claim would have to wait longer.
-            limits = [max(0.0, it) for it in (timeout, self._client.timeout) if it is not None]
-            self._call, timeout = start(self._client.within(min(limits))), _ANSWER_SECONDS
         try:
             return super().wait(timeout)
         except BaseException as error:
@@ -193,7 +200,7 @@ class _PendingClaim(Pending[T]):
     async def _result(self) -> T:
         try:
             return await super()._result()
-        except asyncio.CancelledError as error:
+        except (asyncio.CancelledError, TimeoutError) as error:
             with contextlib.suppress(Error):
                 if (leaving := self._give_up(error)) is not None:
                     await leaving

@@ -1,48 +1,75 @@
 """Queues of jobs."""
 
 import asyncio
-import dis
-import sys
-from collections.abc import Coroutine
+import weakref
 from dataclasses import dataclass
-from types import FrameType
-from typing import Any, Generic, Literal
-from weakref import ref
+from typing import Any, Generic, Literal, NoReturn, TypeVar
 
 from . import _native, _runtime
 from ._native import decode, encode_stored
 from ._typing import V
-from .claims import _Claim
-from .endless import Endless
-from .pending import Pending, _PendingClaim
+from ._waiting import Asynchronous, Blocking, call
+from .claims import _AsyncClaim, _AsyncRounds, _BlockingClaim, _BlockingRounds, _Claim, _Rounds
+from .endless import AsyncEndless, Endless
+from .errors import Lost
+from .pending import Pending, _PendingClaim, limited
+
+J = TypeVar("J", bound="_Job[Any]")
 
 # The exit codes of a worker that ends by itself, or after SIGINT or SIGTERM.
 _CLEAN_CODES = (None, 0, 130, 143)
-_LOOPS = (dis.opmap["FOR_ITER"], dis.opmap["GET_ANEXT"])
+_LATE_USE = (
+    "a job was used after its round of the loop, which had returned it to the queue. Finish each "
+    "job in its round, or get it with take() to pass it on"
+)
 
 
-class Job(_Claim, Generic[V]):
-    """A job returns to its queue unless it is done. `attempt` is 1 at first."""
-
+class _Job(_Claim, Generic[V]):
     def __init__(self, claim: _native.Claim) -> None:
         super().__init__(claim)
         self.value: V = decode(claim.job)
         self.attempt: int = claim.number
+        self._returned_by: weakref.ref[_Rounds[Any]] | None = None
 
+    @call
     def done(self) -> Pending[None]:
+        self._check_round()
         return self._finish()
 
+    @call
     def put_back(self) -> Pending[None]:
         """Returns the job without a failed attempt, as a clean exit in `with` does."""
         return Pending(self._claim.put_back(), decode)
 
+    @call
     def fail(self, reason: object) -> Pending[None]:
         """Returns the job after a failed attempt, as an exception in `with` does."""
         return Pending(self._claim.fail(_text_of(reason), None), decode)
 
+    @call
     def retry_after(self, seconds: float, reason: object) -> Pending[None]:
         """Like `fail`, with this delay instead of that of the queue."""
         return Pending(self._claim.fail(_text_of(reason), seconds), decode)
+
+    def _check_round(self) -> None:
+        """Also lets the loop raise, because a pool hides the exceptions of its threads."""
+        if self._returned_by is not None:
+            if (loop := self._returned_by()) is not None:
+                loop._fail(_LATE_USE)
+            raise Lost(_LATE_USE)
+
+    def _end_round(self, loop: _Rounds[Any]) -> None:
+        if not self._claim.has_ended() and not self._has_transaction:
+            self._returned_by = weakref.ref(loop)
+            if self.is_held():
+                reason = "its round of the loop has ended without `with job` or `job.done()`"
+                _runtime.logger.warning("%s returns, because %s", loop._what, reason)
+                self._claim.fail(reason, None)
+        self._claim.abandon()
+
+    def _begin_block(self) -> None:
+        self._check_round()
+        super()._begin_block()
 
     def _finish_block(self) -> Pending[None] | None:
         if self._name_in_loop is None:
@@ -56,8 +83,18 @@ class Job(_Claim, Generic[V]):
         if (is_exit or is_stop) and self.is_held():
             self._claim.put_back()
         elif error is not None and self.is_held():
-            self.fail(error)
+            self._claim.fail(_text_of(error), None)
         super()._give_up(error)
+        if error is None:
+            self._check_round()
+
+
+class Job(_Job[V], _BlockingClaim):
+    """A job returns to its queue unless it is done. `attempt` is 1 at first."""
+
+
+class AsyncJob(_Job[V], _AsyncClaim):
+    """A `Job` for `async with`, whose calls return a `Pending`."""
 
 
 @dataclass(frozen=True)
@@ -82,48 +119,8 @@ class ListedJob:
     due_in: float | None
 
 
-class _Jobs(Endless[Job[V]]):
-    """A job that only the variable of the loop keeps would stay running during the next wait."""
-
-    _last: "ref[Job[V]] | None" = None
-
-    def __next__(self) -> Job[V]:
-        self._return_forgotten_job(sys._getframe(1))
-        job = super().__next__()
-        self._last = ref(job)
-        return job
-
-    def __anext__(self) -> Coroutine[Any, Any, Job[V]]:
-        self._return_forgotten_job(sys._getframe(1))
-        return self._next_job()
-
-    async def _next_job(self) -> Job[V]:
-        job = await super().__anext__()
-        self._last = ref(job)
-        return job
-
-    def _return_forgotten_job(self, caller: FrameType) -> None:
-        job = None if self._last is None else self._last()
-        if job is None or not job.is_held() or caller.f_code.co_code[caller.f_lasti] not in _LOOPS:
-            return
-        # Both objects have a variable here. A job in a list or a thread has two further owners.
-        probe = object()
-        has_one_owner = sys.getrefcount(job) == sys.getrefcount(probe) + 1
-        if not has_one_owner or all(it is not job for it in caller.f_locals.values()):
-            return
-        if not job._has_transaction:
-            reason = "the program has dropped it without `with job` or `job.done()`"
-            _runtime.logger.warning("%s returns, because %s", self._what, reason)
-            job.fail(reason)
-        job._claim.abandon()
-
-
-class Queue(Generic[V]):
-    """`for` and `async for` take jobs without end, also after an outage.
-
-    In such a loop, `with job` logs that its job was lost, instead of raising `Lost`, and does
-    not wait for the cluster.
-    """
+class _Queue(Generic[J, V]):
+    _job_class: type[J]
 
     def __init__(
         self,
@@ -140,64 +137,89 @@ class Queue(Generic[V]):
         self._delays = delays
         self._what = f"a job of the queue {name!r}"
 
+    @call
     def push(self, job: V) -> Pending[int]:
         """Returns the id of the job."""
         return Pending(self._client.push(self.name, encode_stored(job, "job")), decode)
 
+    @call
     def push_after(self, seconds: float, job: V) -> Pending[int]:
         """Stores the job at once, and appends it after this time."""
         text = encode_stored(job, "job")
         return Pending(self._client.push_after(self.name, seconds, text), decode)
 
-    def take(self) -> Pending[Job[V]]:
-        return self._take(None)._for_caller(blocks_if_unused=False)
+    @call
+    def take(self, *, timeout: float | None = None) -> Pending[J]:
+        """Waits for a job, which you can pass on. After `timeout` seconds: `TimeoutError`."""
+        client, timeout = limited(self._client, timeout)
+        sent = client.take(self.name, self._attempts, self._delays)
+        return _PendingClaim(sent, self._job_class, client, self._what, timeout)
 
-    def _take(self, name_in_loop: str | None) -> Pending[Job[V]]:
-        def convert(claim: _native.Claim) -> Job[V]:
-            job: Job[V] = Job(claim)
-            job._name_in_loop = name_in_loop
-            return job
-
-        terms = (self.name, self._attempts, self._delays)
-        return _PendingClaim(lambda it: it.take(*terms), convert, self._client, self._what)
-
+    @call
     def waiting(self) -> Pending[int]:
         """Returns the number of jobs that wait for a worker or for the end of a delay."""
         return Pending(self._client.waiting(self.name), decode)
 
+    @call
     def jobs(
         self, state: Literal["waiting", "delayed", "running"], after: int = 0
     ) -> Pending[list[ListedJob]]:
         """Returns up to 1,000 jobs by id. Continue `after` the last id until a page is empty."""
         return Pending(self._client.jobs(self.name, state, after), _listed)
 
+    @call
     def cancel(self, id: int) -> Pending[bool]:
         """Removes a job in any state. The result is false if there is no such job."""
         return Pending(self._client.cancel(self.name, id), decode)
 
+    @call
     def clear(self) -> Pending[int]:
         """Cancels all jobs, also those that were set aside. Returns their number."""
         return Pending(self._client.clear(self.name), decode)
 
+    @call
     def set_aside(self) -> Pending[list[SetAsideJob]]:
         """Returns the jobs that have failed their last attempt."""
         return Pending(self._client.set_aside(self.name), _set_aside)
 
+    @call
     def retry(self, id: int) -> Pending[bool]:
         """Appends a job that was set aside. The result is false if there is no such job."""
         return Pending(self._client.retry(self.name, id), decode)
 
+    @call
     def discard(self, id: int) -> Pending[bool]:
         """Removes a job that was set aside. The result is false if there is no such job."""
         return Pending(self._client.discard(self.name, id), decode)
 
-    def __iter__(self) -> Endless[Job[V]]:
-        timeout = self._client.timeout
-        name_in_loop = self._what if timeout is None else None
-        return _Jobs(lambda: self._take(name_in_loop), self._what, timeout)
+    def __contains__(self, value: object) -> NoReturn:
+        raise TypeError("`in` would take each job of the queue; search the result of jobs()")
 
-    def __aiter__(self) -> Endless[Job[V]]:
-        return self.__iter__()
+
+class Queue(_Queue[Job[V], V], Blocking):
+    """`for` takes jobs without end, also after an outage. Each round must finish its job.
+
+    In such a loop, `with job` logs that its job was lost, instead of raising `Lost`, and does
+    not wait for the cluster.
+    """
+
+    _job_class: type[Job[Any]] = Job
+
+    def __iter__(self) -> Endless[Job[V]]:
+        return _BlockingRounds(lambda: _Queue.take(self), self._what, self._client.timeout)
+
+    def __length_hint__(self) -> NoReturn:
+        """`list` and `sorted` ask for this, and would ignore a `TypeError`."""
+        raise RuntimeError("a queue has no end, so it fits into no list; use jobs() or waiting()")
+
+
+class AsyncQueue(_Queue[AsyncJob[V], V], Asynchronous):
+    """A `Queue` for `async for`, whose calls return a `Pending`."""
+
+    _job_class: type[AsyncJob[Any]] = AsyncJob
+
+    def __aiter__(self) -> AsyncEndless[AsyncJob[V]]:
+        return _AsyncRounds(self.take, self._what, self._client.timeout)
 
 
 def _set_aside(output: tuple[str, list[str]]) -> list[SetAsideJob]:

@@ -15,12 +15,13 @@ R = TypeVar("R")
 # The key in a snapshot that lists the attributes of `__init__` that a command has deleted. The list
 # ends with a list of all attributes of `__init__`, because older nodes ignore it only there.
 _DELETED = "(deleted)"
+_TAGS: dict[str, type] = {"(dict)": dict, "(frozenset)": frozenset, "(set)": set, "(tuple)": tuple}
 
 if TYPE_CHECKING:
     from .pending import Pending
 
     class _Method(Generic[P, R]):
-        """For type checkers, a method returns a `Pending` if it is read from a `ClientOf`."""
+        """For type checkers, a method returns a `Pending` if it is read from a class."""
 
         @overload
         def __get__(self, instance: None, owner: type) -> Callable[P, Pending[R]]: ...
@@ -58,7 +59,10 @@ def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Paramet
 
 
 class Replicated:
-    """The base of a state machine. Its attributes are the state, and are saved as JSON."""
+    """The base of a state machine. Its attributes are the state.
+
+    They consist of dicts, lists, tuples, sets, texts, numbers, `bool` and `None`.
+    """
 
     __slots__ = ("__dict__", "_kontiki_former", "_kontiki_initial", "log_position")
 
@@ -87,7 +91,7 @@ class Replicated:
         """
 
     def snapshot(self) -> bytes:
-        """Saves the state. Define it and `restore` if JSON cannot keep the attributes."""
+        """Saves the state. Define it and `restore` if the attributes have other types."""
         if any(vars(cls).get("__slots__") for cls in type(self).__mro__ if cls is not Replicated):
             raise TypeError("a class with __slots__ must define snapshot and restore")
         for cls in type(self).__mro__:
@@ -104,7 +108,7 @@ class Replicated:
 
         An attribute that an older version of the class has not saved gets its initial value.
         """
-        state = json.loads(snapshot)
+        state = attributes_in(snapshot)
         deleted = state.pop(_DELETED, ())
         initial = getattr(self, "_kontiki_initial", {})
         state = copy.deepcopy(initial) | state
@@ -116,4 +120,16 @@ class Replicated:
 def values_of(state: Replicated) -> bytes:
     """Returns the same bytes for equal states. An empty attribute counts as absent."""
     values = {name: value for name, value in vars(state).items() if value and name != _DELETED}
-    return json.dumps(values, sort_keys=True).encode()
+    return _native.encode_sorted_state(values).encode()
+
+
+def attributes_in(snapshot: bytes) -> dict[str, Any]:
+    """Decodes a result of `encode_state`, which describes the format."""
+    if not snapshot.startswith(b"["):
+        return dict(json.loads(snapshot))
+    return dict(json.loads(snapshot, object_hook=_without_tag)[0])
+
+
+def _without_tag(fields: dict[str, Any]) -> object:
+    tag = next(iter(fields)) if len(fields) == 1 else ""
+    return _TAGS[tag](fields[tag]) if tag in _TAGS else fields

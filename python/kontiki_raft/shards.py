@@ -2,48 +2,87 @@
 
 import asyncio
 import contextlib
+import functools
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from typing import Generic, TypeVar
 
 from . import _native, _runtime
 from ._native import decode
+from ._waiting import Asynchronous, Blocking, call
 from .errors import Lost, RequestError
-from .locks import Guard
+from .locks import AsyncGuard, Guard, _Guard
 from .pending import Pending, _PendingClaim
 
+S = TypeVar("S", bound="_Shard")
 
-class Shard(Guard):
-    """The `Guard` of the shard with this `number`."""
 
-    def __init__(self, claim: _native.Claim) -> None:
-        super().__init__(claim)
+class _Shard(_Guard):
+    def __init__(self, claim: _native.Claim, name: str) -> None:
+        super().__init__(claim, f"{name}, shard {claim.number}", {})
         self.number: int = claim.number
 
     def is_wanted_back(self) -> bool:
         """Returns whether the work must end. Unless the shard is lost, you can finish a step."""
         return self._claim.is_wanted_back()
 
-    def wanted_back(self) -> Pending[None]:
+    @call
+    def wanted_back(self, *, timeout: float | None = None) -> Pending[None]:
         """Ends when `is_wanted_back` becomes true."""
-        return Pending(self._claim.wanted_back(), decode)
+        return Pending(self._claim.wanted_back(), decode, timeout)
 
 
-class _PendingShard(_PendingClaim[Shard]):
-    __slots__ = ()
-
-    def wait(self, timeout: float | None = None) -> Shard:
-        self._start = None  # the process keeps its place, so any timeout is long enough
-        return super().wait(timeout)
+class Shard(_Shard, Guard):
+    """The `Guard` of the shard with this `number`."""
 
 
-class Shards:
-    """One process of those that divide the shards with this name."""
+class AsyncShard(_Shard, AsyncGuard):
+    """A `Shard` whose calls return a `Pending`."""
+
+
+class _Shards(Generic[S]):
+    _shard_class: type[S]
 
     def __init__(self, client: _native.Structures, name: str, count: int) -> None:
         self._client = client
         self._shards = client.shards(name, count)
         self.name = name
         self._failures: list[BaseException] = []
+
+    @call
+    def acquire(self, *, timeout: float | None = None) -> Pending[S]:
+        """Waits until this process gets a further shard, also during an outage."""
+        what = f"the shards {self.name!r}"
+        convert = functools.partial(self._shard_class, name=self.name)
+        return _PendingClaim(self._shards.acquire(), convert, self._client, what, timeout)
+
+    def leave(self) -> None:
+        """Stops taking part. All shards are wanted back, and `acquire` raises `Lost`."""
+        self._shards.leave()
+
+    @contextlib.contextmanager
+    def _round(self, shard: S) -> Iterator[None]:
+        try:
+            yield
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:
+            if isinstance(error, RequestError) and (error.is_outage or isinstance(error, Lost)):
+                text = "the work on shard %s of %r has ended: %s"
+                _runtime.logger.warning(text, shard.number, self.name, error)
+            else:
+                self._failures.append(error)
+                self.leave()
+
+    def _raise_failure(self) -> None:
+        if self._failures:
+            raise self._failures[0]
+
+
+class Shards(_Shards[Shard], Blocking):
+    """One process of those that divide the shards with this name."""
+
+    _shard_class = Shard
 
     def run(self, work: Callable[[Shard], object]) -> None:
         """Calls `work` in a thread for each shard of this process, until `leave` or an exception.
@@ -61,7 +100,7 @@ class Shards:
         try:
             while True:
                 with _continuing():
-                    thread = threading.Thread(target=serve, args=[self.acquire().wait()])
+                    thread = threading.Thread(target=serve, args=[self.acquire()])
                     thread.daemon = True
                     thread.start()
                     threads = [thread, *filter(threading.Thread.is_alive, threads)]
@@ -75,14 +114,20 @@ class Shards:
                 thread.join()
         self._raise_failure()
 
-    async def run_async(self, work: Callable[[Shard], Awaitable[object]]) -> None:
-        """Like `run`, with tasks. A cancellation waits for them, and a second one cancels them."""
 
-        async def serve(shard: Shard) -> None:
+class AsyncShards(_Shards[AsyncShard], Asynchronous):
+    """`Shards` whose work runs in tasks."""
+
+    _shard_class = AsyncShard
+
+    async def run(self, work: Callable[[AsyncShard], Awaitable[object]]) -> None:
+        """See `Shards.run`. A cancellation waits for the tasks, and a second one cancels them."""
+
+        async def serve(shard: AsyncShard) -> None:
             with self._round(shard):
                 await work(shard)
 
-        def start(shard: Shard) -> None:
+        def start(shard: AsyncShard) -> None:
             task = asyncio.create_task(serve(shard))
             tasks.add(task)
             task.add_done_callback(tasks.discard)
@@ -102,33 +147,6 @@ class Shards:
             self.leave()
             await asyncio.gather(*tasks, return_exceptions=True)
         self._raise_failure()
-
-    def acquire(self) -> Pending[Shard]:
-        """Waits until this process gets a further shard, also during an outage."""
-        what = f"the shards {self.name!r}"
-        return _PendingShard(lambda _: self._shards.acquire(), Shard, self._client, what)
-
-    def leave(self) -> None:
-        """Stops taking part. All shards are wanted back, and `acquire` raises `Lost`."""
-        self._shards.leave()
-
-    @contextlib.contextmanager
-    def _round(self, shard: Shard) -> Iterator[None]:
-        try:
-            yield
-        except asyncio.CancelledError:
-            raise
-        except BaseException as error:
-            if isinstance(error, RequestError) and (error.is_outage or isinstance(error, Lost)):
-                text = "the work on shard %s of %r has ended: %s"
-                _runtime.logger.warning(text, shard.number, self.name, error)
-            else:
-                self._failures.append(error)
-                self.leave()
-
-    def _raise_failure(self) -> None:
-        if self._failures:
-            raise self._failures[0]
 
 
 @contextlib.contextmanager

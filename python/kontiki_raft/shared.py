@@ -3,18 +3,26 @@
 import builtins
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from . import _native
 from ._native import decode, encode_stored
-from .counters import Counter
-from .locks import Lock, Owner, owner_of
-from .maps import Map
+from ._waiting import Asynchronous, Blocking, call
+from .counters import AsyncCounter, Counter, _Counter
+from .locks import AsyncLock, Lock, Owner, _Lock, owner_of
+from .maps import AsyncMap, Map, _Map
 from .node import RaftNode, Remote, native_of
 from .pending import Pending
-from .queues import Queue
-from .shards import Shards
-from .transaction import Transaction
+from .queues import AsyncQueue, Queue, _Queue
+from .shards import AsyncShards, Shards, _Shards
+from .transaction import AsyncTransaction, Transaction, _Transaction
+
+M = TypeVar("M", bound=_Map[Any, Any])
+C = TypeVar("C", bound=_Counter)
+Q = TypeVar("Q", bound=_Queue[Any, Any])
+L = TypeVar("L", bound=_Lock[Any])
+S = TypeVar("S", bound=_Shards[Any])
+T = TypeVar("T", bound=_Transaction)
 
 
 class LockDelay(NamedTuple):
@@ -44,14 +52,13 @@ class Structure:
     bytes: int = 0
 
 
-class SharedClient:
-    """Opens the structures by name. `lease` and `timeout` are in seconds.
-
-    With a `timeout`, each wait ends after this time, also in a loop. With `lock_delay=False`, a
-    lock can be acquired while its former owner still works. Use this only if each write checks the
-    fencing token. `label` names this client as an owner, instead of `HOST:PID`. With `watchdog`,
-    its locks, jobs and held keys are lost after so many seconds without a call of `keep_alive`.
-    """
+class _SharedClient(Generic[M, C, Q, L, S, T]):
+    _map: type[M]
+    _counter: type[C]
+    _queue: type[Q]
+    _lock: type[L]
+    _shards: type[S]
+    _transaction: type[T]
 
     def __init__(
         self,
@@ -68,6 +75,7 @@ class SharedClient:
         self._client = _native.Structures(
             native_of(cluster), lease, timeout, bool(lock_delay), label, watchdog
         )
+        self._blocks = cluster._blocks
 
     @property
     def lease_time(self) -> float | None:
@@ -78,45 +86,74 @@ class SharedClient:
         """Starts the time of the `watchdog` again. Never blocks."""
         self._client.keep_alive()
 
+    @call
     def flush(self) -> Pending[None]:
         """Ends when the commands that were sent before have ended, including releases.
 
         Raises `CloseError` if a write of this client has failed, and its result was dropped.
         """
-        return Pending(self._client.flush(), decode)._for_caller(blocks_if_unused=True)
+        return Pending(self._client.flush(), decode)
 
-    def map(self, name: str, ttl: float | None = None) -> Map[Any]:
+    def map(self, name: str, ttl: float | None = None) -> M:
         """With `ttl`, the keys that this object writes expire after so many seconds."""
-        return Map(self._client, name, ttl)
+        return self._map(self._client, name, ttl)
 
-    def counter(self, name: str) -> Counter:
-        return Counter(self._client, name)
+    def counter(self, name: str) -> C:
+        return self._counter(self._client, name)
 
     def queue(
         self, name: str, *, attempts: int | None = None, delays: Iterable[float] | None = None
-    ) -> Queue[Any]:
+    ) -> Q:
         """With `attempts`, a job that this object takes is set aside after so many failures.
 
         `delays` are the seconds after each failure, by default 0, 5, 30, 150 and 300. The last one
         repeats.
         """
-        return Queue(self._client, name, attempts, None if delays is None else [*delays])
+        return self._queue(self._client, name, attempts, None if delays is None else [*delays])
 
-    def lock(self, name: str, *, publish: object = None) -> Lock:
+    def lock(self, name: str, *, publish: object = None) -> L:
         """While this object owns the lock, others read `publish` as the `value` of its owner."""
         published = None if publish is None else encode_stored(publish, "publish")
-        return Lock(self._client, name, published)
+        return self._lock(self._client, name, published, self._blocks)
 
-    def shards(self, name: str, count: int) -> Shards:
+    def shards(self, name: str, count: int) -> S:
         """Takes part in work with `count` parts. Call it once in each process."""
-        return Shards(self._client, name, count)
+        return self._shards(self._client, name, count)
 
-    def transaction(self) -> Transaction:
-        return Transaction(self._client)
+    def transaction(self) -> T:
+        return self._transaction(self._client)
 
+    @call
     def list(self) -> Pending[builtins.list[Structure]]:
         """Returns all structures that are in use, by kind and name."""
         return Pending(self._client.list(), lambda text: [*map(_structure, decode(text))])
+
+
+class SharedClient(
+    _SharedClient[Map[Any], Counter, Queue[Any], Lock, Shards, Transaction], Blocking
+):
+    """Opens the structures by name. Their calls block. `lease` and `timeout` are in seconds.
+
+    With a `timeout`, each wait ends after this time, also in a loop. With `lock_delay=False`, a
+    lock can be acquired while its former owner still works. Use this only if each write checks the
+    fencing token. `label` names this client as an owner, instead of `HOST:PID`. With `watchdog`,
+    its locks, jobs and held keys are lost after so many seconds without a call of `keep_alive`.
+    """
+
+    _map, _counter, _queue = Map, Counter, Queue
+    _lock, _shards, _transaction = Lock, Shards, Transaction
+
+
+class AsyncSharedClient(
+    _SharedClient[
+        AsyncMap[Any], AsyncCounter, AsyncQueue[Any], AsyncLock, AsyncShards, AsyncTransaction
+    ],
+    Asynchronous,
+):
+    """A `SharedClient` whose calls return a `Pending` at once, for tasks and for many calls."""
+
+    _map, _counter, _queue = AsyncMap, AsyncCounter, AsyncQueue
+    _lock, _shards, _transaction = AsyncLock, AsyncShards, AsyncTransaction
 
 
 def _structure(fields: dict[str, Any]) -> Structure:

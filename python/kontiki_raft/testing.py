@@ -10,13 +10,10 @@ from typing import Any, TypeVar, cast
 import pytest
 
 from ._driver import Driver
-from .client import Client, ClientOf
+from .client import AsyncClient, ClientOf
 from .config import Config
-from .errors import NotFound
 from .node import RaftNode
-from .pending import Pending
 from .replicated import Replicated
-from .request import Request
 
 S = TypeVar("S", bound=Replicated)
 
@@ -30,14 +27,12 @@ class _Checks:
 
     def __init__(self) -> None:
         self.problems: list[str] = []
-        self.are_reported = False
         # The saved state of the first node that has applied each index.
         self.snapshots: dict[int, bytes] = {}
 
     def report(self) -> None:
         __tracebackhide__ = True
         if self.problems:
-            self.are_reported = True
             raise AssertionError(self.problems[0])
 
 
@@ -115,23 +110,20 @@ class _CheckedNode(RaftNode):
 
 
 class _CheckedClient:
-    """Its results wait until all nodes have applied the call, and raise if a check has failed."""
+    """Its calls block until all nodes have applied the call, and raise if a check has failed."""
 
     def __init__(self, nodes: list[_CheckedNode], state: type[Replicated], checks: _Checks) -> None:
-        self._nodes, self._client, self._checks = nodes, Client(nodes[0], state), checks
+        self._nodes, self._client, self._checks = nodes, AsyncClient(nodes[0], state), checks
 
-    def __getattr__(self, name: str) -> Callable[..., Pending[Any]]:
+    def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._client, name)
 
-        def call(*args: object, **kwargs: object) -> Pending[Any]:
+        def call(*args: object, **kwargs: object) -> Any:
+            __tracebackhide__ = True
             pending = method(*args, **kwargs)
-
-            def convert(output: tuple[int, int, str]) -> Any:
-                __tracebackhide__ = True
-                self._check_up_to(output[0])
-                return pending._convert(output)
-
-            return Pending(pending._call, convert)
+            output = pending._block(None)
+            self._check_up_to(output[0])
+            return pending._convert(output)
 
         return call
 
@@ -146,15 +138,6 @@ class _CheckedClient:
                 time.sleep(0.001)
         self._checks.report()
 
-    def _finish(self) -> None:
-        """Checks the calls that the test has not waited for."""
-        __tracebackhide__ = True
-        first = self._nodes[0]
-        if not self._checks.are_reported and first.check_committed_entry().health != "failed":
-            with contextlib.suppress(NotFound):  # a read follows the commands of its node
-                first.client_request(Request.lookup("~")).wait()
-            self._check_up_to(first.check_committed_entry().applied_index)
-
 
 class Clusters:
     """The value of the fixture `replicated`."""
@@ -165,17 +148,15 @@ class Clusters:
     def __call__(self, state: type[S], *args: object, **kwargs: object) -> ClientOf[S]:
         """Starts three nodes with `state(*args, **kwargs)`, and returns a client.
 
-        `wait` and `await` raise `AssertionError` if the state cannot be saved, differs between the
-        nodes, or was changed by a query. The end of the test checks the remaining calls.
+        Its calls block. They raise `AssertionError` if the state cannot be saved, differs between
+        the nodes, or was changed by a query.
         """
         config, checks = Config.local(_NAMES).replace(request_timeout_ms=_SECONDS * 1000), _Checks()
         create = functools.partial(state, *args, **kwargs)
         nodes = [_CheckedNode(config, name, create, checks) for name in _NAMES]
         for node in nodes:
             self._cleanup.enter_context(node)
-        client = _CheckedClient(nodes, state, checks)
-        self._cleanup.callback(client._finish)
-        return cast(ClientOf[S], client)
+        return cast(ClientOf[S], _CheckedClient(nodes, state, checks))
 
 
 @pytest.fixture

@@ -8,16 +8,17 @@ use std::thread::{self, Thread};
 use std::time::Instant;
 
 use futures_channel::oneshot;
+use kontiki::shared::Operation;
 use parking_lot::Mutex;
+use pyo3::PyClass;
 use pyo3::prelude::*;
+use serde::Serialize;
 
-use crate::claim::Claim;
 use crate::errors::{Failure, duration};
 use crate::exit::is_ended_by_exit;
-use crate::json::EncodedChanges;
+use crate::keep_open::KeepOpen;
 use crate::notices::wake_task;
 use crate::process::Local;
-use crate::remote::KeepOpen;
 
 /// The result of a call.
 #[derive(Clone, IntoPyObject)]
@@ -28,8 +29,35 @@ pub enum Output {
     Reply(u64, u64, String),
     /// A JSON list with the fields of each job except its value, and the JSON text of each value.
     Jobs(String, Vec<String>),
-    Changes(EncodedChanges),
-    Claim(Claim),
+    Object(Object),
+}
+
+pub fn text(value: impl Serialize) -> Output {
+    Output::Json(serde_json::to_string(&value).expect("all keys of a result are texts"))
+}
+
+impl Output {
+    /// Returns a value of a native class. It needs the GIL only when Python reads the result.
+    pub fn object<T: PyClass + Clone + Send + Sync + Into<PyClassInitializer<T>>>(
+        value: T,
+    ) -> Output {
+        Output::Object(Object(Arc::new(move |py| Ok(Py::new(py, value.clone())?.into_any()))))
+    }
+}
+
+type Create = dyn Fn(Python<'_>) -> PyResult<Py<PyAny>> + Send + Sync;
+
+#[derive(Clone)]
+pub struct Object(Arc<Create>);
+
+impl<'py> IntoPyObject<'py> for Object {
+    type Target = PyAny;
+    type Output = Bound<'py, PyAny>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Self::Output> {
+        Ok(self.0(py)?.into_bound(py))
+    }
 }
 
 type Running = Pin<Box<dyn Future<Output = Result<Output, Failure>> + Send>>;
@@ -97,6 +125,15 @@ impl Call {
         self.keep_open = client.clone();
         self
     }
+}
+
+/// Returns the call of an operation of the structures.
+pub fn call<T: Send + 'static>(
+    client: &KeepOpen,
+    operation: Operation<T>,
+    output: impl FnOnce(T) -> Output + Send + 'static,
+) -> Call {
+    Call::new(async move { Ok(output(operation.await?)) }).keeping(client)
 }
 
 impl Progress {

@@ -6,11 +6,11 @@ use kontiki::shared::{HeldKey, Job, LockGuard, Loss, Shard, Transaction};
 use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
-use crate::call::{Call, Output};
+use crate::call::{Call, Output, call, text};
 use crate::errors::{Failure, duration, name_of};
+use crate::json::Stored;
+use crate::keep_open::KeepOpen;
 use crate::process::Local;
-use crate::remote::KeepOpen;
-use crate::structures::{Stored, call, text};
 
 pub enum Held {
     Lock(LockGuard),
@@ -64,7 +64,7 @@ impl Claim {
             Held::Shard(shard) => (shard.token(), String::new(), shard.number()),
         };
         let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
-        Output::Claim(Claim { token, job, number, state, last_loss: Arc::default() })
+        Output::object(Claim { token, job, number, state, last_loss: Arc::default() })
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>, Failure> {

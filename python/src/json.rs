@@ -7,15 +7,24 @@ use jiter::{PythonParse, StringCacheMode, map_json_error};
 use kontiki::shared::Changes;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::types::{PyBool, PyDict, PyFloat, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple};
 use serde::Serialize;
+use serde_json::value::RawValue;
 
-use crate::structures::Stored;
+/// A value stays text. A `Value` would round wide integers, and need many times the memory.
+pub type Stored = Box<RawValue>;
 
 /// serde_json reads at most 128 levels.
 const MAX_DEPTH: usize = 100;
 /// A reader in Rust would give such keys a special meaning.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
+
+/// `kontiki_raft.replicated` reads them.
+const TAGS: [&str; 4] = [DICT, FROZEN_SET, SET, TUPLE];
+const DICT: &str = "(dict)";
+const FROZEN_SET: &str = "(frozenset)";
+const SET: &str = "(set)";
+const TUPLE: &str = "(tuple)";
 
 /// Decodes a result of a structure. Equal keys share one object.
 #[pyfunction]
@@ -72,13 +81,23 @@ pub fn encode(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
 /// Encodes a value of a structure. Its integers can have 128 bits, as in Rust, and its keys are sorted.
 #[pyfunction]
 pub fn encode_stored(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
-    Writer { is_stored: true, ..Writer::default() }.finish(value, name)
+    Writer { is_stored: true, sorts_keys: true, ..Writer::default() }.finish(value, name)
 }
 
-/// Encodes a state. It must contain no tuple, and no list or dict twice.
+/// Encodes a state. It must contain no list, set or dict twice.
+///
+/// A tuple, a set or a dict with other keys than texts becomes a list below one of the `TAGS`. Such a state
+/// is the only item of a list, so that a node without tags refuses it.
 #[pyfunction]
 pub fn encode_state(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
     Writer { containers: Some(HashSet::new()), ..Writer::default() }.finish(value, name)
+}
+
+/// Like `encode_state`, but the order of the keys in a dict has no effect.
+#[pyfunction]
+pub fn encode_sorted_state(value: &Bound<'_, PyAny>) -> PyResult<String> {
+    let writer = Writer { containers: Some(HashSet::new()), sorts_keys: true, ..Writer::default() };
+    writer.finish(value, "state")
 }
 
 /// Encodes a call as a list with the name of the method, its arguments, and its keyword arguments.
@@ -101,9 +120,11 @@ pub fn encode_call(
 #[derive(Default)]
 struct Writer {
     out: Vec<u8>,
-    /// The addresses of the lists and dicts so far, if the value is a state.
+    /// The addresses of the lists, sets and dicts so far, if the value is a state.
     containers: Option<HashSet<usize>>,
     is_stored: bool,
+    sorts_keys: bool,
+    has_tags: bool,
 }
 
 struct Refusal {
@@ -130,7 +151,7 @@ impl Refusal {
 impl Writer {
     fn finish(mut self, value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
         self.write(value, 0).map_err(|refusal| refusal.into_error(name))?;
-        Ok(self.into_text())
+        Ok(if self.has_tags { format!("[{}]", self.into_text()) } else { self.into_text() })
     }
 
     fn into_text(self) -> String {
@@ -141,6 +162,7 @@ impl Writer {
         if depth > MAX_DEPTH {
             return Err(Refusal::new(format!("is more than {MAX_DEPTH} levels deep")));
         }
+        let is_state = self.containers.is_some();
         if let Ok(text) = value.cast_exact::<PyString>() {
             self.write_text(text)
         } else if value.is_exact_instance_of::<PyInt>() {
@@ -155,11 +177,22 @@ impl Writer {
         } else if let Ok(list) = value.cast_exact::<PyList>() {
             self.enter(value)?;
             self.write_list(list.iter(), depth)
-        } else if let (Ok(tuple), None) = (value.cast_exact::<PyTuple>(), &self.containers) {
-            self.write_list(tuple.iter(), depth)
+        } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
+            match is_state {
+                true => self.write_tagged(TUPLE, tuple.iter(), depth),
+                false => self.write_list(tuple.iter(), depth),
+            }
         } else if let Ok(dict) = value.cast_exact::<PyDict>() {
             self.enter(value)?;
-            self.write_dict(dict, depth)
+            match is_state && needs_tag(dict) {
+                true => self.write_pairs(dict, depth),
+                false => self.write_dict(dict, depth),
+            }
+        } else if let (Ok(set), true) = (value.cast_exact::<PySet>(), is_state) {
+            self.enter(value)?;
+            self.write_tagged(SET, set.iter(), depth)
+        } else if let (Ok(set), true) = (value.cast_exact::<PyFrozenSet>(), is_state) {
+            self.write_tagged(FROZEN_SET, set.iter(), depth)
         } else {
             Err(Refusal::new(format!("has the type {}", type_name(value))))
         }
@@ -217,9 +250,59 @@ impl Writer {
         self.push("]")
     }
 
-    /// Except in a stored value, keeps the order of the keys, because programs can see it.
+    /// The order of a set differs between processes, so its items are sorted.
+    fn write_tagged<'py>(
+        &mut self,
+        tag: &str,
+        items: impl Iterator<Item = Bound<'py, PyAny>>,
+        depth: usize,
+    ) -> Result<(), Refusal> {
+        self.write_below(tag, tag != TUPLE, items.enumerate(), |writer, (position, item)| {
+            writer.write(&item, depth + 1).map_err(|refusal| refusal.below(position))
+        })
+    }
+
+    fn write_pairs(&mut self, dict: &Bound<'_, PyDict>, depth: usize) -> Result<(), Refusal> {
+        self.write_below(DICT, self.sorts_keys, dict.iter(), |writer, (key, item)| {
+            writer.push("[")?;
+            writer
+                .write(&key, depth + 1)
+                .map_err(|it| Refusal::new(format!("has a key that {}", it.problem)))?;
+            writer.push(",")?;
+            writer.write(&item, depth + 1).map_err(|refusal| refusal.below(&key))?;
+            writer.push("]")
+        })
+    }
+
+    /// Writes an object whose only key is the tag, with a list of the items.
+    fn write_below<T>(
+        &mut self,
+        tag: &str,
+        is_sorted: bool,
+        items: impl Iterator<Item = T>,
+        write: impl Fn(&mut Writer, T) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        self.has_tags = true;
+        self.out.extend([b"{\"", tag.as_bytes(), b"\":["].into_iter().flatten());
+        let (start, mut ranges) = (self.out.len(), Vec::new());
+        for item in items {
+            self.push(if self.out.len() == start { "" } else { "," })?;
+            let from = self.out.len() - start;
+            write(self, item)?;
+            ranges.extend(is_sorted.then(|| from..self.out.len() - start));
+        }
+        if is_sorted {
+            let written = self.out.split_off(start);
+            let mut texts = Vec::from_iter(ranges.into_iter().map(|range| &written[range]));
+            texts.sort_unstable();
+            self.out.extend(texts.join(&b','));
+        }
+        self.push("]}")
+    }
+
+    /// Usually keeps the order of the keys, because programs can see it.
     fn write_dict(&mut self, dict: &Bound<'_, PyDict>, depth: usize) -> Result<(), Refusal> {
-        if !self.is_stored {
+        if !self.sorts_keys {
             return self.write_items(dict.iter(), depth);
         }
         let items = Vec::from_iter(dict.iter());
@@ -245,6 +328,12 @@ impl Writer {
         }
         self.push("}")
     }
+}
+
+/// Returns whether JSON cannot keep the keys, or the dict would be taken for a tagged value.
+fn needs_tag(dict: &Bound<'_, PyDict>) -> bool {
+    let is_tag = |key| dict.len() == 1 && text_of(&key).is_some_and(|text| TAGS.contains(&text));
+    dict.iter().any(|(key, _)| !key.is_exact_instance_of::<PyString>() || is_tag(key))
 }
 
 fn text_of<'a>(key: &'a Bound<'_, PyAny>) -> Option<&'a str> {

@@ -4,6 +4,9 @@
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 
+use pyo3::exceptions::PyImportError;
+use pyo3::{PyResult, Python, ffi};
+
 use crate::errors::Failure;
 
 /// The id of this process. A system call for each use would take a twentieth of a command's time.
@@ -11,6 +14,18 @@ static PROCESS_ID: AtomicU32 = AtomicU32::new(0);
 
 fn process_id() -> u32 {
     PROCESS_ID.load(Ordering::Relaxed)
+}
+
+/// The threads of a node would run a state machine in the main interpreter, and the exit would abort.
+pub fn refuse_subinterpreter(_: Python<'_>) -> PyResult<()> {
+    // SAFETY: This thread is attached, so it has an interpreter.
+    match unsafe { ffi::PyInterpreterState_GetID(ffi::PyInterpreterState_Get()) } {
+        0 => Ok(()),
+        _ => Err(PyImportError::new_err(
+            "kontiki_raft cannot run in a subinterpreter. Import it in the main interpreter; with \
+             mod_wsgi, set `WSGIApplicationGroup %{GLOBAL}`",
+        )),
+    }
 }
 
 /// Keeps `PROCESS_ID` current, also if a server forks without telling Python.

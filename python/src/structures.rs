@@ -8,32 +8,18 @@ use kontiki::shared::{Changes, Lock, Map, Operation, Owner, SharedClient, Struct
 use kontiki::shared::{JobState, ListedJob};
 use pyo3::prelude::*;
 use serde::Serialize;
-use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::call::{Call, Output};
+use crate::call::{Call, Output, call, text};
 use crate::claim::{Claim, Held};
 use crate::errors::{Failure, duration};
-use crate::json::EncodedChanges;
+use crate::json::{EncodedChanges, Stored};
+use crate::keep_open::KeepOpen;
 use crate::node::Node;
 use crate::process::Local;
-use crate::remote::{KeepOpen, Remote};
+use crate::remote::Remote;
 
 type Sent = Result<Call, Failure>;
-/// A value stays text. A `Value` would round wide integers, and need many times the memory.
-pub type Stored = Box<RawValue>;
-
-pub fn call<T: Send + 'static>(
-    client: &KeepOpen,
-    operation: Operation<T>,
-    output: impl FnOnce(T) -> Output + Send + 'static,
-) -> Call {
-    Call::new(async move { Ok(output(operation.await?)) }).keeping(client)
-}
-
-pub fn text(value: impl Serialize) -> Output {
-    Output::Json(serde_json::to_string(&value).expect("all keys of a result are texts"))
-}
 
 fn value(json: &str) -> Result<Stored, Failure> {
     Ok(serde_json::from_str(json)?)
@@ -44,7 +30,7 @@ fn versioned(found: Versioned<Stored>) -> (Stored, u64) {
 }
 
 fn changes(changes: Changes<Stored>) -> Output {
-    Output::Changes(EncodedChanges(Arc::new(changes)))
+    Output::object(EncodedChanges(Arc::new(changes)))
 }
 
 fn jobs(jobs: impl Iterator<Item = (impl Serialize, String)>) -> Output {

@@ -9,7 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from kontiki_raft import Changes, ClientOf, Job, Map, Queue, RaftNode, Versioned
+from kontiki_raft import (
+    AsyncClientOf,
+    AsyncMap,
+    Changes,
+    ClientOf,
+    Job,
+    Map,
+    Queue,
+    RaftNode,
+    Versioned,
+)
 
 PROGRAM = Path(__file__).with_name("typed_program.py")
 CHECKERS = {"mypy": ["--strict"], "pyright": ["--pythonpath", sys.executable]}
@@ -26,7 +36,17 @@ def test_a_checker_reports_exactly_the_wrong_lines(checker, tmp_path):
 
 def test_the_annotations_can_be_evaluated():
     stock = runpy.run_path(str(PROGRAM))["Stock"]
-    for generic in [Changes, ClientOf, Job, Map, Queue, RaftNode, Versioned]:
+    for generic in [
+        AsyncClientOf,
+        AsyncMap,
+        Changes,
+        ClientOf,
+        Job,
+        Map,
+        Queue,
+        RaftNode,
+        Versioned,
+    ]:
         assert generic[stock].__args__ == (stock,)
 
 

@@ -1,4 +1,4 @@
-//! Notices that the program has never waited for a claim.
+//! Notices that the program has never waited for a call that starts with its wait.
 
 use log::Level;
 
@@ -21,7 +21,7 @@ impl Drop for Unpolled {
     fn drop(&mut self) {
         if let Some((call, name)) = self.0.as_ref().filter(|_| !std::thread::panicking()) {
             let text = format_args!(
-                "nobody has waited for `{call}` of {name:?}, so the program has not received it; add \
+                "nobody has waited for `{call}` of {name:?}, so it has no effect; add \
                  `.wait()` or `.await`"
             );
             log(Level::Error, "shared", text);

@@ -171,6 +171,30 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
         self.write(&writes::COMPARE_AND_SET, key, value, expected, |version| version)
     }
 
+    /// Replaces the value of a key by the result of a function, atomically, and returns the new value. The
+    /// function receives `None` for a missing key. It runs again if another client has changed the key
+    /// meanwhile.
+    ///
+    /// The function runs in the thread that waits, so this call starts only when you wait for it. After
+    /// [`RequestError::Unknown`](crate::RequestError::Unknown), it may have taken effect once.
+    pub fn modify(
+        &self,
+        key: &str,
+        mut function: impl FnMut(Option<V>) -> V + Send + 'static,
+    ) -> Operation<V> {
+        let (map, key) = (self.clone(), key.to_string());
+        wait_for("modify", &self.name, async move {
+            loop {
+                let (version, old) = map.get(&key).await?.map(|it| (it.version, it.value)).unzip();
+                let value = function(old);
+                let write = map.compare_and_set(&key, version, &value);
+                if write.await?.is_some() {
+                    return Ok(value);
+                }
+            }
+        })
+    }
+
     /// Sets a key that exists only as long as the returned guard is held. Like a lock, it ends with
     /// the lease or the member of this client.
     ///

@@ -14,7 +14,8 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// [reported](crate::guide::requests#results-that-nobody-reads) by
 /// [`flush`](super::SharedClient::flush), or at the end of its node or remote client.
 ///
-/// A wait for a lock, a job or a held key starts when you wait for it, and ends if you drop it.
+/// A wait for a lock, a job or a held key starts when you wait for it, and ends if you drop it. So does
+/// [`Map::modify`](super::Map::modify).
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.
