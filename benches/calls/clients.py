@@ -1,7 +1,7 @@
 """The clients in Python. `run.py` describes the calls, and starts this program.
 
 `clients.py MODE CONFIG ETCD VALKEY [NODE]` works like the program in Rust. Each call is a
-coroutine. In the mode `threads`, it blocks in `result`, and so never yields.
+coroutine. In the mode `threads`, it blocks, and so never yields.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import grpc
 import valkey.asyncio
 from aetcd import rpc
 
-from kontiki_raft import RaftNode, Remote, Shared, SharedClient
+from kontiki_raft import AsyncSharedClient, RaftNode, Remote, Shared, SharedClient
 
 Result = Callable[[Any], Awaitable[Any]]
 
@@ -48,11 +48,15 @@ async def returned(result: Any) -> Any:
 
 
 class Kontiki:
-    def __init__(self, config: str, shared: SharedClient, is_async: bool, load: Load) -> None:
-        self.config, self.shared, self.is_async, self.load = config, shared, is_async, load
-        self.result: Result = awaited if is_async else waited
+    """`shared` is the client of the mode. `pipelined` sends several calls before it waits."""
+
+    def __init__(self, config: str, shared: Any, pipelined: AsyncSharedClient, load: Load) -> None:
+        self.config, self.shared, self.pipelined, self.load = config, shared, pipelined, load
+        self.is_async = isinstance(shared, AsyncSharedClient)
+        self.result: Result = awaited if self.is_async else returned
+        self.wait: Result = awaited if self.is_async else waited
         self.map, self.queue = shared.map(load.name), shared.queue(load.name)
-        self.worker, self.version = iter(self.queue), 0
+        self.worker, self.version = aiter(self.queue) if self.is_async else iter(self.queue), 0
 
     async def put(self, key: str) -> None:
         await self.result(self.map.put(key, self.load.value))
@@ -70,10 +74,11 @@ class Kontiki:
 
     async def watch(self, key: str) -> None:
         version = self.version or await self.result(self.map.put(key, self.load.value))
-        watches = [self.map.changes_since(version) for _ in range(self.load.count)]
+        watched = self.pipelined.map(self.load.name)
+        watches = [watched.changes_since(version) for _ in range(self.load.count)]
         self.version = await self.result(self.map.put(key, self.load.value))
         for watch in watches:
-            assert (await self.result(watch)).changed
+            assert (await self.wait(watch)).changed
 
     async def renew(self, key: str) -> None:
         assert await self.result(self.map.renew(key, 3600))
@@ -94,11 +99,11 @@ class Kontiki:
 
     async def shards(self, key: str) -> None:
         self.version += 1
-        shards = self.shared.shards(f"{self.load.name}/{self.version}", self.load.count)
-        held = [await self.result(shards.acquire()) for _ in range(self.load.count)]
+        shards = self.pipelined.shards(f"{self.load.name}/{self.version}", self.load.count)
+        held = [await self.wait(shards.acquire()) for _ in range(self.load.count)]
         shards.leave()
         for release in [shard.release() for shard in held]:
-            await self.result(release)
+            await self.wait(release)
 
     async def push(self, key: str) -> None:
         await self.result(self.queue.push(self.load.value))
@@ -120,7 +125,7 @@ class Kontiki:
 
     async def connect(self, key: str) -> None:
         remote = Remote(self.config)
-        assert await self.result(SharedClient(remote).map(self.load.name).read(key))
+        assert await self.result(type(self.shared)(remote).map(self.load.name).read(key))
         await remote.aclose() if self.is_async else remote.close()
 
 
@@ -275,7 +280,8 @@ async def measure(load: Load, clients: list[Kontiki] | list[Peer], is_async: boo
 async def serve(is_async: bool, config: str, etcd: str, valkey_url: str, node: str = "") -> None:
     cluster = RaftNode(config, node, Shared) if node else Remote(config)
     with cluster:
-        shared = SharedClient(cluster)
+        pipelined = AsyncSharedClient(cluster)
+        shared = pipelined if is_async else SharedClient(cluster)
         for line in sys.stdin:
             load = Load(**json.loads(line))
             if load.is_peer:
@@ -284,7 +290,7 @@ async def serve(is_async: bool, config: str, etcd: str, valkey_url: str, node: s
                 rate = await measure(load, [peer] * load.clients, is_async)
                 await peer.close()
             else:
-                clients = [Kontiki(config, shared, is_async, load) for _ in range(load.clients)]
+                clients = [Kontiki(config, shared, pipelined, load) for _ in range(load.clients)]
                 rate = await measure(load, clients, is_async)
             print(rate, flush=True)
 

@@ -33,7 +33,7 @@ from aetcd import rpc
 from clients import Load, Peer, finish
 from servers import HERE, Servers, output_of
 
-from kontiki_raft import Remote, SharedClient
+from kontiki_raft import AsyncSharedClient, Remote, SharedClient
 
 INTERFACES = ["Rust member", "Rust remote", "Python member", "Python remote", "asyncio", "program"]
 QUEUE_CALLS = ("push", "take", "cancel", "jobs")
@@ -111,8 +111,9 @@ def value_of(size: int, rng: random.Random) -> Any:
 
 
 class Bench:
-    def __init__(self, servers: Servers, shared: SharedClient, seconds: float) -> None:
-        self.servers, self.shared, self.seconds = servers, shared, seconds
+    def __init__(self, servers: Servers, remote: Remote, seconds: float) -> None:
+        self.servers, self.seconds = servers, seconds
+        self.shared, self.pipelined = SharedClient(remote), AsyncSharedClient(remote)
         self.numbers = itertools.count()
 
     def applies(self, case: Case, interface: str) -> bool:
@@ -146,11 +147,11 @@ class Bench:
         if not load.is_peer:
             self.shared.map(load.name).update(dict.fromkeys(keys, load.value))
             for job in jobs:
-                self.shared.queue(load.name).push(job)
-            self.shared.flush().wait()
+                self.pipelined.queue(load.name).push(job)
+            self.pipelined.flush().wait()
             yield
-            self.shared.map(load.name).remove_all().wait()
-            self.shared.queue(load.name).clear().wait()
+            self.shared.map(load.name).remove_all()
+            self.shared.queue(load.name).clear()
             return
         peer = Peer(self.servers.etcd, self.servers.valkey, False, load)
         step = min(100, 1_000_000 // len(json.dumps(load.value)))
@@ -220,8 +221,7 @@ def main() -> None:
         # The usual folder for temporary files may be in memory.
         folder = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=HERE)))
         servers = Servers(folder, options.rust or HERE / "target/release/calls", cleanup)
-        shared = SharedClient(cleanup.enter_context(Remote(servers.config)))
-        bench = Bench(servers, shared, options.seconds)
+        bench = Bench(servers, cleanup.enter_context(Remote(servers.config)), options.seconds)
         cells = [(case, it) for it in INTERFACES for case in CASES if bench.applies(case, it)]
         cells = [it for it in cells if re.search(options.only, f"{it[0].title}: {it[1]}")]
         backups = [cell for cell in cells if cell[0].call == "backup"]

@@ -17,7 +17,7 @@ from typing import Any
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from kontiki_raft import Client, RaftNode, Replicated, command
+from kontiki_raft import AsyncClient, Client, RaftNode, Replicated, command
 
 SECONDS = 2.0
 BATCH = 1000
@@ -56,11 +56,14 @@ def kontiki_node(own: str, addresses: list[str]) -> Node:
     nodes = {f"node{number}": address for number, address in enumerate(addresses)}
     node = RaftNode({"nodes": nodes, "data_dir": False}, f"node{addresses.index(own)}", Counter)
     node.start()
-    counter = Client(node)
+    counter, pipelined = Client(node), AsyncClient(node)
 
     def send(count: int) -> None:
-        for pending in [counter.add(1) for _ in range(count)]:
-            pending.wait()
+        if count == 1:
+            counter.add(1)
+        else:
+            for pending in [pipelined.add(1) for _ in range(count)]:
+                pending.wait()
 
     return lambda: node.check_committed_entry().role == "leader", send
 

@@ -7,7 +7,7 @@ import os
 
 from fastapi import FastAPI, Response
 
-from kontiki_raft import Remote, RequestError, SharedClient
+from kontiki_raft import AsyncSharedClient, Remote, RequestError
 
 logging.basicConfig(format="%(process)d %(message)s")
 
@@ -33,7 +33,7 @@ async def follow(shared):
 @contextlib.asynccontextmanager
 async def lifespan(app):
     async with Remote(os.environ["CLUSTER"]) as remote:
-        app.state.shared = shared = SharedClient(remote, lease=1)
+        app.state.shared = shared = AsyncSharedClient(remote, lease=1)
         await shared.counter("starts").add()
         tasks = [asyncio.create_task(loop(shared)) for loop in [work, lead, follow]]
         yield

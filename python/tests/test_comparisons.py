@@ -20,7 +20,7 @@ def test_a_command_that_depends_on_the_order_of_a_set_is_found(cluster_file, spa
         monkeypatch.setenv("PYTHONHASHSEED", str(seed))
         children.append(spawn(program, cluster_file, name))
     remote = Remote(Config(cluster_file).replace(request_timeout_ms=40_000))
-    Client(remote, Workers).choose([f"worker{number}" for number in range(100)]).wait()
+    Client(remote, Workers).choose([f"worker{number}" for number in range(100)])
     end = time.monotonic() + 60
     while not all(it.details["different_states"] for it in remote.statuses().values()):
         assert time.monotonic() < end, "no comparison within a minute"

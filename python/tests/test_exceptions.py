@@ -93,7 +93,7 @@ def client():
 def test_an_exception_has_its_type_its_text_and_its_plain_attributes(client, case):
     expected, is_exact = CASES[case][0](), CASES[case][1]
     with pytest.raises(type(expected)) as raised:
-        client.fail(case).wait()
+        client.fail(case)
     error = raised.value
     assert (str(error), type(error) is type(expected)) == (str(expected), is_exact)
     for name in ["item", "errno", "filename", "pos"]:
@@ -103,13 +103,13 @@ def test_an_exception_has_its_type_its_text_and_its_plain_attributes(client, cas
 
 def test_an_error_of_the_system_in_a_query_has_its_number(client):
     with pytest.raises(FileNotFoundError, match=r"\[Errno 2\] missing: '/nails'") as raised:
-        client.open().wait()
+        client.open()
     assert (raised.value.errno, raised.value.filename) == (errno.ENOENT, "/nails")
 
 
 def test_an_exception_without_a_text_gets_one(client):
     with pytest.raises(Unprintable, match="Unprintable"):
-        client.fail_without_text().wait()
+        client.fail_without_text()
 
 
 def test_the_exceptions_of_a_node_of_the_release_have_a_text():

@@ -1,6 +1,5 @@
 """The fixture `replicated` finds classes that cannot be replicated."""
 
-import asyncio
 import pickle
 import subprocess
 import sys
@@ -40,11 +39,11 @@ class Forgetful(Pickled):
 
 def test_correct_classes_pass(replicated):
     stock, pickled = replicated(Stock), replicated(Pickled, first=8)
-    assert stock.add("nails", 2).wait() == 2
-    assert asyncio.run(asyncio.wait_for(stock.everything(), 40)) == {"nails": 2}
+    assert stock.add("nails", 2) == 2
+    assert stock.everything() == {"nails": 2}
     with pytest.raises(KeyError):
-        stock.take("screws").wait()
-    assert [pickled.add(key).wait() for key in [16, 0, "users", 24]] == [1, 2, 3, 4]
+        stock.take("screws")
+    assert [pickled.add(key) for key in [16, 0, "users", 24]] == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(
@@ -57,17 +56,17 @@ def test_correct_classes_pass(replicated):
 )
 def test_a_faulty_method_fails_its_call(replicated, call, problem):
     with pytest.raises(AssertionError, match=problem):
-        call(replicated(Users)).wait()
+        call(replicated(Users))
 
 
 def test_a_snapshot_that_lacks_an_attribute_is_found(replicated):
     forgetful = replicated(Forgetful, 0)
-    forgetful.add("a").wait()
+    forgetful.add("a")
     with pytest.raises(AssertionError, match="different states"):
-        forgetful.add("b").wait()
+        forgetful.add("b")
 
 
-def test_a_call_that_nobody_waits_for_fails_the_end_of_the_test(tmp_path):
+def test_a_call_whose_result_is_unused_fails_the_test_of_a_project(tmp_path):
     test = "from support import Users\ndef test(replicated): replicated(Users).add(1)"
     (tmp_path / "test_user.py").write_text(test)
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", tmp_path]

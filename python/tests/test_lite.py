@@ -1,3 +1,4 @@
+import contextlib
 import json
 import random
 import selectors
@@ -116,3 +117,28 @@ def test_processes_share_one_file(cluster_file, spawn):
     """
     children = [spawn(program, cluster_file, name) for name in NAMES]
     assert [child.stdout.readline() for child in children] == ["agreed\n"] * 3
+
+
+@pytest.mark.parametrize("count", [10, 50, 100])
+def test_nodes_beyond_the_ninth_are_learners(tmp_path, count):
+    names = [f"node{number}" for number in range(count)]
+    with contextlib.ExitStack() as stack:
+        # The nodes that do not run keep their sockets, so that no other program gets their ports.
+        sockets = {it: stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for it in names}
+        config = {}
+        for name, held in sockets.items():
+            held.bind(("127.0.0.1", 0))
+            config[name] = {"ip": "127.0.0.1", "port": str(held.getsockname()[1])}
+        path, nodes = tmp_path / "address_book.json", []
+        path.write_text(json.dumps({**config, "leader": config["node0"]}))
+        for name in [*names[:9], names[-1]]:
+            sockets[name].close()
+            nodes.append(RaftNode(str(path), name))
+            stack.callback(nodes[-1].stop)
+            nodes[-1].start()
+        for sender in [nodes[0], nodes[-1]]:
+            sender.client_request(sender.name)
+            for node in nodes:
+                eventually(lambda a=node, b=sender: a.check_committed_entry() == b.name)
+        roles = [node._node.check_committed_entry().role for node in nodes]
+        assert [role == "learner" for role in roles] == [False] * 9 + [True]

@@ -43,7 +43,7 @@ def test_the_program_is_the_third_vote_of_two_python_nodes(program, tmp_path):
             ):
                 assert run("wait", "rejoined").returncode == 0
                 first.stop()
-                SharedClient(second).map("m").put("k", [1]).wait()
+                SharedClient(second).map("m").put("k", [1])
                 assert '"value":[1]' in run("get", "m", "k").stdout
                 assert run("lock", "l", "--", "sh", "-c", "exit 7").returncode == 7
                 # Python ignores these signals, but the command must not.
@@ -66,10 +66,10 @@ def test_a_retry_of_a_skipped_command_has_no_reply(tmp_path):
     config = {"nodes": {"a": f"127.0.0.1:{free_ports(1)[0]}"}, "data_dir": str(tmp_path)}
     with RaftNode(config, "a", Failing) as node:
         with pytest.raises(RequestError):
-            Client(node, request_id="x").pay().wait()
+            Client(node, request_id="x").pay()
         eventually(lambda: list((tmp_path / "a").glob("failed-*")))
     index = re.sub(r"\D", "", next((tmp_path / "a").glob("failed-*")).name)
     subprocess.run([*SCRIPT, "skip", tmp_path / "a", index], check=True, timeout=60)
     with RaftNode(config, "a", Failing) as node, pytest.raises(RequestError) as raised:
-        Client(node, request_id="x").pay().wait()
+        Client(node, request_id="x").pay()
     assert raised.value.kind == "no_reply" and "skipped" in str(raised.value)

@@ -53,6 +53,11 @@ def test_each_public_name_and_parameter_of_the_release_exists(spawn):
     # Only the package creates these objects.
     for name in ["Endless", "Terms"]:
         del released[f"{name}.__init__"]
+    # The asynchronous classes have taken over these methods.
+    released["AsyncShards.run"] = released.pop("Shards.run_async")
+    for path in list(released):
+        if path.endswith(("__aenter__", "__aexit__", "__aiter__", "__anext__")):
+            released[path if path in current else f"Async{path}"] = released.pop(path)
     assert released.keys() - current.keys() == set()
     for path, old in released.items():
         assert set(old["bases"]) <= set(current[path]["bases"]), path
@@ -91,12 +96,12 @@ def test_a_directory_opens_with_its_ids_and_its_failed_commands(tmp_path, folder
     for start in [1, 2]:
         with RaftNode(config, "node0", Stock) as node:
             for part in ["snapshot", "log"]:
-                assert Client(node, request_id=part).add(part, count=3).wait() == 3
-            assert Client(node).add("new").wait() == start
+                assert Client(node, request_id=part).add(part, count=3) == 3
+            assert Client(node).add("new") == start
             if folder.startswith("0.2.0"):
                 # The retry would succeed now, so the error is the stored reply.
                 for part in ["snapshot", "log"]:
                     with pytest.raises(KeyError):
-                        Client(node, request_id=f"{part} error").take("new").wait()
+                        Client(node, request_id=f"{part} error").take("new")
             expected = {"snapshot": 2, "padding": 0, "log": 2, "new": start}
-            assert Client(node).everything().wait() == expected
+            assert Client(node).everything() == expected

@@ -12,6 +12,7 @@ from delay import delayed
 from support import eventually, free_ports
 
 from kontiki_raft import (
+    AsyncSharedClient,
     CloseError,
     Config,
     ConfigError,
@@ -28,9 +29,12 @@ import atexit, gc, multiprocessing, os, sys, threading, time
 def connect():
     from kontiki_raft import Remote
     return Remote([sys.argv[1]])
-def open_shared():
+def open_blocking():
     from kontiki_raft import SharedClient
     return SharedClient(connect(), lease=600)
+def open_async():
+    from kontiki_raft import AsyncSharedClient
+    return AsyncSharedClient(connect(), lease=600)
 def push(shared):
     for job in range(10):
         shared.queue("jobs").push(job)
@@ -73,7 +77,7 @@ def test_addresses_replace_the_config_file(address, tmp_path):
     secret.write_text(os.urandom(32).hex())
     keys = {"secret_file": str(secret), "cluster": "orders"}
     with node_at(address, **keys), Remote(Config([address]).replace(**keys)) as remote:
-        assert SharedClient(remote).counter("visits").add().wait() == 1
+        assert SharedClient(remote).counter("visits").add() == 1
         assert list(remote.statuses()) == ["a"]
 
 
@@ -130,10 +134,10 @@ except KeyboardInterrupt:
 
 def test_the_end_of_a_with_block_waits_for_commands_and_refuses_new_ones(address, shared):
     with delayed(address, 0.01) as far, Remote([far]) as remote:
-        queue = SharedClient(remote).queue("jobs")
+        queue = AsyncSharedClient(remote).queue("jobs")
         for job in range(10):
             queue.push(job)
-    assert shared.queue("jobs").waiting().wait() == 10
+    assert shared.queue("jobs").waiting() == 10
     with pytest.raises(RequestError) as raised:
         queue.push(10).wait()
     assert raised.value.kind == "stopped"
@@ -156,7 +160,7 @@ def test_close_reports_what_remains(address):
 def test_close_reports_a_job_that_was_too_long(address, shared):
     remote = Remote([address])
     remote.wait_ready(float("inf"))
-    SharedClient(remote).queue("jobs").push("x" * 300_000)
+    AsyncSharedClient(remote).queue("jobs").push("x" * 300_000)
     with pytest.raises(CloseError, match="1 not committed"):
         remote.close(float("inf"))
     assert remote.cluster_changes == 0
@@ -175,8 +179,8 @@ def test_a_failed_close_does_not_hide_the_exception_of_the_block(address, caplog
 @pytest.mark.parametrize("hold", ["remote", "queue(remote)", "queue(remote).waiting()"])
 def test_dropping_a_client_does_not_block_and_logs_what_it_gives_up(address, spawn, hold):
     program = f"""
-from kontiki_raft import SharedClient
-queue = lambda remote: SharedClient(remote).queue("jobs")
+from kontiki_raft import AsyncSharedClient
+queue = lambda remote: AsyncSharedClient(remote).queue("jobs")
 remote = connect()
 remote.client_request(1)
 last_user = {hold}
@@ -198,7 +202,7 @@ def test_a_client_lives_as_long_as_its_last_user(address, shared):
     gc.collect()
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
-        with SharedClient(Remote([address])).lock("work").acquire().wait() as guard:
+        with SharedClient(Remote([address])).lock("work").acquire() as guard:
             assert guard.is_held()
     eventually(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
@@ -206,7 +210,7 @@ def test_a_client_lives_as_long_as_its_last_user(address, shared):
 IN_A_CHILD = """
 def work():
     global kept
-    kept = open_shared()
+    kept = open_async()
     {}
 child = multiprocessing.get_context("fork").Process(target=work)
 child.start()
@@ -218,22 +222,22 @@ class Last:
     def __del__(self):
         push(self.shared)
 last = Last()
-last.shared = open_shared()
+last.shared = open_async()
 """
 ENDINGS = {
-    "global": (0, "kept = open_shared(); push(kept)"),
-    "dropped": (0, "push(open_shared())"),
-    "cycle": (0, "kept = [open_shared()]; kept.append(kept); push(kept[0]); del kept"),
-    "exception": (1, "kept = open_shared(); push(kept); sys.excepthook = print; 1 / 0"),
-    "sys.exit": (7, "kept = open_shared(); push(kept); sys.exit(7)"),
-    "thread": (0, f"kept = open_shared(); {LATER}"),
-    "earlier handler": (0, "atexit.register(lambda: push(kept)); kept = open_shared()"),
-    "client of a handler": (0, "atexit.register(lambda: push(open_shared())); connect()"),
-    "later handler": (0, "kept = open_shared(); atexit.register(push, kept)"),
+    "global": (0, "kept = open_async(); push(kept)"),
+    "dropped": (0, "push(open_async())"),
+    "cycle": (0, "kept = [open_async()]; kept.append(kept); push(kept[0]); del kept"),
+    "exception": (1, "kept = open_async(); push(kept); sys.excepthook = print; 1 / 0"),
+    "sys.exit": (7, "kept = open_async(); push(kept); sys.exit(7)"),
+    "thread": (0, f"kept = open_async(); {LATER}"),
+    "earlier handler": (0, "atexit.register(lambda: push(kept)); kept = open_async()"),
+    "client of a handler": (0, "atexit.register(lambda: push(open_async())); connect()"),
+    "later handler": (0, "kept = open_async(); atexit.register(push, kept)"),
     "destructor": (0, DESTRUCTOR),
     "daemon thread": (
         0,
-        "kept = open_shared(); idle = kept.queue('idle').take()\n"
+        "kept = open_async(); idle = kept.queue('idle').take()\n"
         "threading.Thread(target=idle.wait, daemon=True).start(); push(kept)",
     ),
     "multiprocessing": (0, IN_A_CHILD.format("push(kept)")),
@@ -245,16 +249,16 @@ ENDINGS = {
 def test_jobs_that_nobody_waits_for_arrive_before_the_exit(shared, run, ending):
     code, program = ENDINGS[ending]
     assert run(program) == (code, "")
-    assert shared.queue("jobs").waiting().wait() == 10
+    assert shared.queue("jobs").waiting() == 10
 
 
 def test_an_exit_while_daemon_threads_create_and_drop_clients_is_clean(shared, run):
     program = """
 def load():
     while True:
-        open_shared().counter("visits").add().wait()
-        open_shared().counter("visits").add()
-open_shared().counter("visits").get().wait()
+        open_blocking().counter("visits").add()
+        open_async().counter("visits").add()
+open_blocking().counter("visits").get()
 for _ in range(4):
     threading.Thread(target=load, daemon=True).start()
 time.sleep(0.2)
@@ -268,33 +272,33 @@ def test_the_exit_closes_a_client_before_it_stops_the_node(address, run, tmp_pat
     program = f"""
 from kontiki_raft import RaftNode, Shared
 RaftNode({keys}, "a", Shared).start()
-kept = open_shared()
+kept = open_async()
 push(kept)
 """
     assert run(program) == (0, "")
     with node_at(address, data_dir=str(tmp_path)) as node:
-        assert SharedClient(node).queue("jobs").waiting().wait() == 10
+        assert SharedClient(node).queue("jobs").waiting() == 10
 
 
 def test_the_exit_releases_jobs_but_no_lock_that_a_daemon_thread_has(shared, run):
-    shared.queue("jobs").push(1).wait()
-    hold = "kept = open_shared(); kept.lock('work').acquire().wait()\n"
-    assert run(hold + "job = kept.queue('jobs').take().wait()") == (0, "")
-    assert shared.lock("work").owner().wait() is None
-    assert shared.queue("jobs").waiting().wait() == 1
+    shared.queue("jobs").push(1)
+    hold = "kept = open_blocking(); kept.lock('work').acquire()\n"
+    assert run(hold + "job = kept.queue('jobs').take()") == (0, "")
+    assert shared.lock("work").owner() is None
+    assert shared.queue("jobs").waiting() == 1
     work = """
 def work(guard):
     time.sleep(600)
-guard = open_shared().lock("work").acquire().wait()
+guard = open_blocking().lock("work").acquire()
 threading.Thread(target=work, args=[guard], daemon=True).start()
 """
     assert run(work) == (0, "")
-    assert shared.lock("work").owner().wait() is not None
+    assert shared.lock("work").owner() is not None
 
 
 def test_the_exit_warns_once_for_each_client_that_gives_up_and_waits_for_all_at_once(run):
     started_at = time.monotonic()
-    code, errors = run("kept = [open_shared() for _ in range(9)]; [*map(push, kept)]; kept.pop()")
+    code, errors = run("kept = [open_async() for _ in range(9)]; [*map(push, kept)]; kept.pop()")
     assert (code, errors.count("10 not committed"), len(errors.splitlines())) == (120, 9, 9), errors
     assert time.monotonic() - started_at < 20
 
@@ -306,14 +310,14 @@ def test_a_child_of_multiprocessing_fails_if_it_gives_up_jobs(run):
 
 def test_the_timeout_of_a_client_ends_a_write(address):
     with pytest.raises(Unavailable):
-        SharedClient(Remote([address]), timeout=0.1).map("map").put("key", 1).wait()
+        SharedClient(Remote([address]), timeout=0.1).map("map").put("key", 1)
 
 
 def test_a_forked_child_neither_waits_for_the_client_of_its_parent_nor_closes_it(address, spawn):
     program = """
-from kontiki_raft import Config, Forked, Remote, SharedClient
+from kontiki_raft import AsyncSharedClient, Config, Forked, Remote
 kept, dropped = [Remote(Config([sys.argv[1]]).replace(request_timeout_ms=60_000)) for _ in "ab"]
-push(SharedClient(kept))
+push(AsyncSharedClient(kept))
 if os.fork() == 0:
     del dropped
     try:
@@ -327,4 +331,4 @@ kept.wait_ready(60)
     assert child.stdout.readline() == "0\n"
     with node_at(address) as node:
         assert "given up" not in child.communicate(timeout=60)[1]
-        assert SharedClient(node).queue("jobs").waiting().wait() == 10
+        assert SharedClient(node).queue("jobs").waiting() == 10

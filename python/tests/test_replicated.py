@@ -5,6 +5,7 @@ import pytest
 from support import NAMES, SoldOut, Stock, eventually
 
 from kontiki_raft import (
+    AsyncClient,
     Client,
     CommandError,
     Config,
@@ -21,22 +22,22 @@ from kontiki_raft import (
 
 def test_calls_take_effect_in_order_on_all_nodes(start, cluster_file):
     nodes = start(Stock, cluster_file)
-    stock = Client(nodes[0])
+    stock = AsyncClient(nodes[0])
     pending = [stock.add("nails", count=2) for _ in range(100)]
     assert stock.everything().wait() == {"nails": 200}
     assert [reply.wait() for reply in pending] == list(range(2, 202, 2))
     remote = Client(Remote(cluster_file), Stock, request_id="once")
-    assert [remote.add("nails").wait(), remote.add("nails").wait()] == [201, 201]
-    eventually(lambda: Client(nodes[2], local=True).everything().wait() == {"nails": 201})
+    assert [remote.add("nails"), remote.add("nails")] == [201, 201]
+    eventually(lambda: Client(nodes[2], local=True).everything() == {"nails": 201})
 
 
 def test_an_exception_is_raised_at_the_caller(start):
     stock = Client(start(Stock)[0])
     with pytest.raises(KeyError, match="nails"):
-        stock.take("nails").wait()
+        stock.take("nails")
     stock.add("nails", 0)
     with pytest.raises(SoldOut, match="no nails") as error:
-        stock.take("nails").wait()
+        stock.take("nails")
     assert error.value.item == "nails"
     with pytest.raises(AttributeError, match="no command or query 'restore'"):
         stock.restore(b"")
@@ -49,7 +50,7 @@ def test_a_class_that_the_caller_cannot_find_becomes_a_command_error(start):
             raise type("Hidden", (Exception,), {})({1, 2})
 
     with pytest.raises(CommandError, match="Hidden"):
-        Client(start(Local)[0]).fail().wait()
+        Client(start(Local)[0]).fail()
 
 
 @pytest.mark.parametrize("code", ["{}[2**20000]", "raise SystemExit(1)"])
@@ -61,8 +62,8 @@ def test_odd_exceptions_do_not_stop_the_nodes(start, code):
 
     client = Client(start(Odd)[0])
     with pytest.raises((KeyError, CommandError)):
-        client.run().wait()
-    assert client.add("nails").wait() == 1
+        client.run()
+    assert client.add("nails") == 1
 
 
 def test_a_list_in_the_class_is_refused():
@@ -80,13 +81,13 @@ def test_other_commands_cannot_call_methods_or_stop_a_node(start):
     for name in ["restore", "everything"]:
         with pytest.raises(Refused, match=f'Stock has no command "{name}"'):
             node.client_request([name, ["{}"], {}]).wait()
-    assert Client(node).add("nails").wait() == 1
+    assert Client(node).add("nails") == 1
 
 
 def test_fatal_stops_the_node(start):
     node = start(Stock)[0]
     with pytest.raises(RequestError):
-        Client(node).fail().wait()
+        Client(node).fail()
     eventually(lambda: node.check_committed_entry().health == "failed")
     assert "the disk is broken" in node.check_committed_entry().details["health"]["reason"]
 
@@ -96,10 +97,10 @@ def test_a_snapshot_keeps_the_state_and_the_order_of_its_keys(tmp_path):
     events, items = config.events(timeout=40), [f"item{number}" for number in range(50, 0, -1)]
     with RaftNode(config, "a", Stock) as node:
         for item in items:
-            Client(node).add(item).wait()
+            Client(node).add(item)
         next(event for event in events if event.kind == "snapshot")
     with RaftNode(config, "a", Stock) as node:
-        assert list(Client(node).everything().wait()) == items
+        assert list(Client(node).everything()) == items
 
 
 SAME = []
@@ -108,16 +109,19 @@ SAME = []
 @pytest.mark.parametrize(
     ("value", "problem"),
     [
-        ({"a": [0, (1, 2)]}, '["a"][1], because it has the type tuple'),
-        ([{1}], "[0], because it has the type set"),
-        ({1: 2}, ", because it has a key of the type int"),
+        ({"a": [0, b""]}, '["a"][1], because it has the type bytes'),
+        ({5: (0, b"")}, "[5][1], because it has the type bytes"),
+        ([{b""}], "[0][0], because it has the type bytes"),
+        ({b"": 2}, ", because it has a key that has the type bytes"),
+        ([set()] * 2, "[1], because it is the same object"),
+        ((SAME, SAME), "[1], because it is the same object"),
         (collections.defaultdict(int), ", because it has the type defaultdict"),
         ([SAME, SAME], "[1], because it is the same object"),
         (float("nan"), ", because it is not finite"),
         (2**64, ", because it has more than 64 bits"),
     ],
 )
-def test_a_state_that_json_would_change_is_refused_with_the_path(value, problem):
+def test_a_state_that_a_snapshot_would_change_is_refused_with_the_path(value, problem):
     class Odd(Replicated):
         def __init__(self):
             self.value = value
@@ -130,12 +134,12 @@ def test_a_command_that_spoils_the_state_is_reported_at_the_next_snapshot():
     class Spoiled(Replicated):
         @command
         def spoil(self):
-            self.pair = (1, 2)
+            self.numbers = range(2)
 
     with RaftNode(Config.local(["a"]).replace(snapshot_every=10), "a", Spoiled) as node:
         client = Client(node)
-        eventually(lambda: client.spoil().wait() or node.check_committed_entry().health != "ready")
-        assert 'state["pair"]' in node.check_committed_entry().details["health"]["reason"]
+        eventually(lambda: client.spoil() or node.check_committed_entry().health != "ready")
+        assert 'state["numbers"]' in node.check_committed_entry().details["health"]["reason"]
 
 
 def test_a_class_sees_liveness_tags_and_ticks(start):
@@ -158,9 +162,9 @@ def test_a_class_sees_liveness_tags_and_ticks(start):
 
     nodes = start(Fleet, Config.local(NAMES).replace(tick_ms=50).tags("node1", {"a": "b"}))
     expected = {**dict.fromkeys(NAMES, True), "tags": {"a": "b"}, "has_time": True}
-    eventually(lambda: Client(nodes[0]).all().wait() == expected)
+    eventually(lambda: Client(nodes[0]).all() == expected)
     nodes[2].stop()
-    eventually(lambda: Client(nodes[0]).all().wait()["node2"] is False)
+    eventually(lambda: Client(nodes[0]).all()["node2"] is False)
 
 
 def test_on_tick_needs_no_key():
@@ -176,8 +180,8 @@ def test_on_tick_needs_no_key():
             return self.times
 
     with RaftNode(Config.local(["a"]), "a", Clock) as node:
-        eventually(lambda: len(Client(node).all().wait()) >= 2)
-        first, second, *_ = Client(node).all().wait()
+        eventually(lambda: len(Client(node).all()) >= 2)
+        first, second, *_ = Client(node).all()
         assert second - first >= 0.999
 
 
@@ -204,8 +208,8 @@ def test_a_snapshot_keeps_new_attributes_but_not_deleted_ones(tmp_path):
     for version, expected in [(Old, {"count": 20}), (New, {"count": 40, "names": []})]:
         with RaftNode(config, "a", version) as node:
             for _ in range(20):
-                Client(node).add().wait()
-            assert Client(node).all().wait() == expected
+                Client(node).add()
+            assert Client(node).all() == expected
             eventually(lambda: any(tmp_path.glob("a/*snap*")))
         del node
 
@@ -214,7 +218,7 @@ def test_a_command_cannot_wait_for_its_own_node():
     class Nested(Replicated):
         @command
         def outer(self):
-            return Client(node).outer_query().wait()
+            return Client(node).outer_query()
 
         @query
         def outer_query(self):
@@ -222,14 +226,14 @@ def test_a_command_cannot_wait_for_its_own_node():
 
     node = RaftNode(Config.local(["a"]), "a", Nested)
     with node, pytest.raises(RequestError) as error:
-        Client(node).outer().wait()
+        Client(node).outer()
     assert error.value.kind == "in_callback"
 
 
 def test_a_loop_that_drops_its_results_waits_for_room_without_the_gil():
     config = Config.local(["a"]).replace(request_timeout_ms=600_000)
     with RaftNode(config, "a", Stock) as node:
-        stock = Client(node)
+        stock = AsyncClient(node)
         for _ in range(100_000):
             stock.add("nails")
         assert stock.add("nails").wait() == 100_001

@@ -36,7 +36,7 @@ def config(tmp_path):
 def server(request, start, config, tmp_path):
     """Returns the nodes, the process of the server, a function for requests, and the log."""
     nodes, log = start(Shared, config), tmp_path / "log"
-    SharedClient(nodes[0], timeout=40).flush().wait()
+    SharedClient(nodes[0], timeout=40).flush()
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as output:
         process = subprocess.Popen(
             [sys.executable, "-m", *SERVERS[request.param].format(listener.fileno()).split()],
@@ -59,7 +59,7 @@ def server(request, start, config, tmp_path):
 
     try:
         starts = 2 if request.param in ["plain", "gevent"] else 1
-        eventually(lambda: SharedClient(nodes[0]).counter("starts").get().wait() == starts)
+        eventually(lambda: SharedClient(nodes[0]).counter("starts").get() == starts)
         yield nodes, process, get, log
     finally:
         if process.poll() is None:

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import NAMES, eventually, free_ports
+from support import NAMES, RELEASE, eventually, free_ports
 
 from kontiki_raft import (
+    AsyncClient,
     Client,
     Config,
     Error,
@@ -73,11 +74,11 @@ def test_a_full_disk_stops_only_its_node(tmp_path: Path) -> None:
     config = Config.local(NAMES).replace(data_dir=tmp_path)
     with RaftNode(config, "node0", Counter) as first, RaftNode(config, "node1", Counter):
         with RaftNode(config, "node2", counter_with(fill_disk)) as full:
-            Client(full).read().wait()
-            Client(first).add(100).wait()
+            Client(full).read()
+            Client(first).add(100)
             assert os.strerror(errno.ENOSPC) in failure_of(full)
         with RaftNode(config, "node2", Counter) as repaired:
-            assert Client(repaired).read().wait() == 100
+            assert Client(repaired).read() == 100
 
 
 def run_sql(script: str) -> None:
@@ -159,15 +160,17 @@ def test_a_digest_ignores_empty_attributes_and_the_order_of_keys() -> None:
     def digest(**attributes: object) -> int | None:
         return Driver(with_attributes(**attributes)).digest()
 
-    assert digest(a=None, b=False, c=0.0, d="", e=[], f={}) == digest()
+    assert digest(a=None, b=False, c=0.0, d="", e=[], f={}, g=(), h=set()) == digest()
     assert digest(a=1, b={"x": 1, "y": 2}) == digest(b={"y": 2, "x": 1}, a=1)
-    values = [None, 1, "1", [0], [1, 2], [2, 1], {"x": 0}, {"y": 0}]
+    assert digest(a={1: 0, 2: 0}) == digest(a={2: 0, 1: 0})
+    values = [None, 1, "1", [0], [1, 2], [2, 1], {"x": 0}, {"y": 0}, {0: 0}, {"0": 0}]
+    values += [(1, 2), (2, 1), {1, 2}, frozenset([1, 2]), {"(set)": [1, 2]}]
     assert len({digest(a=value) for value in values}) == len(values)
 
 
 def test_a_state_that_cannot_be_saved_has_no_digest() -> None:
     driver = Driver(Counter)
-    driver.notify("__setattr__", "count", {1})
+    driver.notify("__setattr__", "count", range(1))
     assert driver.digest() is None
 
 
@@ -177,7 +180,7 @@ def test_an_exception_in_digest_stops_the_node() -> None:
             return 1 // (1 - self.count)
 
     with RaftNode(Config.local(["a"]).replace(compare_every_ms=100), "a", Broken) as node:
-        Client(node).add(1).wait()
+        Client(node).add(1)
         assert "ZeroDivisionError" in failure_of(node)
 
 
@@ -233,7 +236,7 @@ def test_a_renamed_attribute_stops_the_node_until_restore_moves_it(tmp_path: Pat
     config = Config.local(["a"]).replace(data_dir=tmp_path, snapshot_every=5)
     with RaftNode(config, "a", Shop) as node:
         for _ in range(20):
-            Client(node).order("secret").wait()
+            Client(node).order("secret")
         eventually(lambda: any(tmp_path.glob("a/*snap*")))
     del node
     try:
@@ -244,7 +247,7 @@ def test_a_renamed_attribute_stops_the_node_until_restore_moves_it(tmp_path: Pat
         reason = str(error)
     assert "attribute 'orders'" in reason and "secret" not in reason
     with RaftNode(config, "a", Migrated) as node:
-        assert Client(node).all().wait() == {"sales": ["secret"] * 20, "newest": "secret"}
+        assert Client(node).all() == {"sales": ["secret"] * 20, "newest": "secret"}
 
 
 def test_the_states_stay_equal_while_an_attribute_is_added_and_removed(tmp_path: Path) -> None:
@@ -254,11 +257,11 @@ def test_the_states_stay_equal_while_an_attribute_is_added_and_removed(tmp_path:
         for version in [WithNotes, Shop]:
             for name in NAMES:
                 for _ in range(10):
-                    Client(nodes[name]).order("nails").wait()
+                    Client(nodes[name]).order("nails")
                 nodes[name].stop()
                 nodes[name] = stack.enter_context(RaftNode(config, name, version))
                 assert compare(nodes[name]) == []
-        assert len(Client(nodes["node0"]).all().wait()["orders"]) == 60
+        assert len(Client(nodes["node0"]).all()["orders"]) == 60
 
 
 def test_the_release_and_this_version_read_the_snapshots_of_each_other() -> None:
@@ -287,10 +290,10 @@ def test_the_initial_state_reaches_an_added_node(tmp_path: Path) -> None:
     a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
     config = Config({"nodes": {"a": a}}).replace(data_dir=tmp_path)
     with RaftNode(config, "a", lambda: Users(1000)) as first:
-        Client(first, Users).add("ann").wait()
+        Client(first, Users).add("ann")
         with RaftNode(config.replace(nodes={"a": a, "b": b}), "b", Users) as added:
             first.client_request(Request.add_member("b", b)).wait()
-            assert Client(added).count().wait() == 1001
+            assert Client(added).count() == 1001
 
 
 class Ledger(Replicated):
@@ -329,7 +332,7 @@ def test_a_restart_applies_no_command_twice_to_a_database(
         from test_state import Ledger
         with RaftNode(sys.argv[1], sys.argv[2], lambda: Ledger(sys.argv[3])) as node:
             for _ in sys.stdin:
-                print(Client(node, Ledger).total().wait())
+                print(Client(node, Ledger).total())
     """
     config = tmp_path / "cluster.json"
     nodes = {name: f"127.0.0.1:{port}" for name, port in zip(NAMES, free_ports(3), strict=True)}
@@ -346,7 +349,7 @@ def test_a_restart_applies_no_command_twice_to_a_database(
     children = {name: run(name) for name in NAMES}
     with Remote(config) as remote:
         for _ in range(10):
-            Client(remote, Ledger).pay(10).wait()
+            Client(remote, Ledger).pay(10)
     for name in NAMES:
         assert total_of(children[name]) == 100
         if is_killed:
@@ -371,12 +374,12 @@ def test_a_raised_limit_does_not_change_an_earlier_refusal(tmp_path: Path) -> No
 
     config = Config.local(["a"]).replace(data_dir=tmp_path)
     with RaftNode(config, "a", Account) as node:
-        Client(node).add(1000).wait()
-        Client(node).withdraw(50).wait()
+        Client(node).add(1000)
+        Client(node).withdraw(50)
         with pytest.raises(ValueError, match="above the limit"):
-            Client(node).withdraw(500).wait()
+            Client(node).withdraw(500)
     with RaftNode(config, "a", Generous) as node:
-        assert Client(node).read().wait() == 950
+        assert Client(node).read() == 950
 
 
 def test_a_node_that_differs_refuses_requests() -> None:
@@ -388,12 +391,12 @@ def test_a_node_that_differs_refuses_requests() -> None:
     with contextlib.ExitStack() as stack:
         versions = zip(NAMES, [Counter, Counter, Wrong], strict=True)
         first, _, wrong = (stack.enter_context(RaftNode(config, *it)) for it in versions)
-        Client(first).add(1).wait()
+        Client(first).add(1)
         eventually(lambda: wrong.check_committed_entry().health == "diverged")
         for call in [Client(wrong).read, lambda: Client(wrong).add(1)]:
             with pytest.raises(RequestError, match="differs"):
-                call().wait()
-        assert Client(first).read().wait() == 1
+                call()
+        assert Client(first).read() == 1
 
 
 def test_a_batch_is_committed_before_its_replies_and_a_failed_commit_stops_the_node(tmp_path):
@@ -420,10 +423,115 @@ def test_a_batch_is_committed_before_its_replies_and_a_failed_commit_stops_the_n
 
     with RaftNode(Config.local(["a"]), "a", Rows) as node:
         rows = Client(node)
-        [rows.insert(value) for value in range(500)][-1].wait()
+        [AsyncClient(node).insert(value) for value in range(500)][-1].wait()
         with contextlib.closing(sqlite3.connect(tmp_path / "rows")) as other:
             assert other.execute("select count(*) from rows").fetchone() == (500,)
         with pytest.raises(RequestError):
-            rows.insert(-1).wait()
+            rows.insert(-1)
         with pytest.raises(RequestError, match="a negative row"):
-            rows.insert(1).wait()
+            rows.insert(1)
+
+
+def rich_values():
+    return {
+        "by_id": {5: "five", "5": "text", -1: {2: [(), set()]}, None: 0, 1.5: 0, False: 0},
+        "by_pair": {(1, ("a", 2)): {frozenset("abcdefgh"), frozenset(), (1, 2)}},
+        "names": {f"name{number}" for number in range(50)},
+        "nested": ([{"a": (1,)}], frozenset([(frozenset([1]),)])),
+        "lookalikes": [{"(set)": [1]}, {"(tuple)": {"(dict)": []}}, {"(set)": [1], "b": 2}],
+    }
+
+
+def described(value):
+    """Shows what `==` ignores: the types, and the order of the keys."""
+    if isinstance(value, dict):
+        return ["dict", *([described(key), described(item)] for key, item in value.items())]
+    if isinstance(value, set | frozenset):
+        return [type(value).__name__, *sorted(map(described, value), key=repr)]
+    if isinstance(value, list | tuple):
+        return [type(value).__name__, *map(described, value)]
+    return repr(value)
+
+
+class Rich(Replicated):
+    def __init__(self):
+        self.initial = {1: ({2},)}
+
+    @command
+    def fill(self):
+        vars(self).update(rich_values() | vars(self))
+
+    @query
+    def describe(self):
+        return described(vars(self))
+
+
+FILLED = described(vars(Rich()) | rich_values())
+
+
+def test_keys_tuples_and_sets_survive_a_restart_and_reach_a_new_member(tmp_path):
+    class Restored(Rich):
+        @command
+        def fill(self):
+            """A replay of the log must not hide a wrong snapshot."""
+
+    a, b = (f"127.0.0.1:{port}" for port in free_ports(2))
+    config = Config({"nodes": {"a": a}}).replace(data_dir=tmp_path)
+    with RaftNode(config, "a", Rich) as node:
+        Client(node).fill()
+    with RaftNode(config, "a", Restored) as node:
+        assert Client(node).describe() == FILLED
+        with RaftNode(config.replace(nodes={"a": a, "b": b}), "b", Restored) as added:
+            node.client_request(Request.add_member("b", b)).wait()
+            assert Client(added).describe() == FILLED
+            assert compare(node) == []
+
+
+def test_the_fixture_accepts_keys_tuples_and_sets(replicated):
+    rich = replicated(Rich)
+    rich.fill()
+    rich.fill()  # changes nothing, but compares a restored state with the others
+    assert rich.describe() == FILLED
+
+
+def test_the_hash_seed_changes_neither_the_digest_nor_the_snapshot(spawn, monkeypatch):
+    program = """
+        from test_state import Driver, rich_values, with_attributes
+        driver = Driver(with_attributes(**rich_values()))
+        print(rich_values()["names"], driver.digest(), driver.snapshot(), sep="\\n")
+    """
+    results = []
+    for seed in "12":
+        monkeypatch.setenv("PYTHONHASHSEED", seed)
+        results.append(spawn(program).communicate(timeout=60)[0].splitlines())
+    (first_order, *first), (second_order, *second) = results
+    assert first_order != second_order
+    assert first == second and first[0].isdigit()
+
+
+def test_a_state_of_json_types_has_a_snapshot_of_plain_json():
+    state = with_attributes(b={"y": [1.5, None], "(set)": True}, a="x")()
+    assert state.snapshot() == b'{"count":0,"b":{"y":[1.5,null],"(set)":true},"a":"x"}'
+    # The release writes such a dict as it is.
+    state.restore(b'{"a":{"(set)":[1]}}')
+    assert vars(state) == {"a": {"(set)": [1]}}
+
+
+@pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
+def test_the_release_refuses_a_snapshot_with_keys_tuples_or_sets(spawn, monkeypatch):
+    program = """
+        import sys
+        from kontiki_raft import Replicated
+        for snapshot in sys.argv[1:]:
+            state = Replicated()
+            try:
+                state.restore(snapshot.encode())
+                print(state.snapshot().decode())
+            except TypeError:
+                print("refused")
+    """
+    values = [[{"a": 1}], {1: 2}, [(1,)], {1}, frozenset(), {"(set)": [1]}]
+    snapshots = [with_attributes(value=value)().snapshot().decode() for value in values]
+    monkeypatch.setenv("PYTHONPATH", str(RELEASE / "python"))
+    output, errors = spawn(program, *snapshots).communicate(timeout=60)
+    assert output.splitlines() == [snapshots[0], *["refused"] * 5], errors

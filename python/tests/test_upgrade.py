@@ -145,7 +145,7 @@ def start_clients(site):
 def check_cluster(site, tokens, *, is_mixed=False):
     site.wait_for_each_client()
     for lock, token in tokens.items():
-        assert site.shared.lock(lock).owner().wait().token == token, lock
+        assert site.shared.lock(lock).owner().token == token, lock
         for build in BUILDS:
             assert site.ask(f"{build}-python", f"try {lock}") == "None", (build, lock)
     for build in BUILDS:
@@ -232,5 +232,5 @@ def test_old_and_new_clients_keep_their_locks_and_lose_nothing(site):
     assert section_tokens == sorted(set(section_tokens))
     count = sum(not name.endswith("program") for _, name in sections[::2])
     assert site.shared.map("values")["count"] == count
-    assert site.shared.counter("done").get().wait() == count
-    assert site.shared.queue("jobs").waiting().wait() == 0
+    assert site.shared.counter("done").get() == count
+    assert site.shared.queue("jobs").waiting() == 0

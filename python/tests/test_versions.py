@@ -69,7 +69,7 @@ def failure_of(node):
 
 
 def lead(node, name):
-    Client(node).read().wait()
+    Client(node).read()
     node.client_request(Request.transfer_leadership(name)).wait()
 
 
@@ -78,8 +78,8 @@ def test_a_node_refuses_a_command_that_its_class_lacks(start, cluster_file, new,
     nodes = start(Account, cluster_file)
     for cluster in [nodes[0], Remote(cluster_file)]:
         with pytest.raises(Refused, match=cause):
-            call(Client(cluster, new)).wait()
-    assert [Client(node).read().wait() for node in nodes] == [100, 100, 100]
+            call(Client(cluster, new))
+    assert [Client(node).read() for node in nodes] == [100, 100, 100]
 
 
 @CHANGES
@@ -87,12 +87,12 @@ def test_a_node_stops_at_such_a_command_until_it_is_upgraded(tmp_path, new, call
     config = Config.local(NAMES).replace(data_dir=tmp_path)
     with RaftNode(config, "node0", new) as first, RaftNode(config, "node1", new):
         with RaftNode(config, "node2", Account) as old:
-            Client(old).read().wait()
+            Client(old).read()
             lead(first, "node0")
-            call(Client(first)).wait()
+            call(Client(first))
             assert cause in failure_of(old)
         with RaftNode(config, "node2", new) as upgraded:
-            assert Client(upgraded).read().wait() == 70
+            assert Client(upgraded).read() == 70
 
 
 SIGNATURES = [
@@ -117,9 +117,9 @@ def test_a_node_accepts_exactly_the_arguments_that_python_accepts(method):
                 method(None, *args, **kwargs)
             except TypeError:
                 with pytest.raises(Refused):
-                    Client(node).run(*args, **kwargs).wait()
+                    Client(node).run(*args, **kwargs)
             else:
-                assert Client(node).run(*args, **kwargs).wait() == 0
+                assert Client(node).run(*args, **kwargs) == 0
 
 
 def test_a_decorator_may_supply_arguments():
@@ -142,7 +142,7 @@ def test_a_decorator_may_supply_arguments():
             return 2 * amount
 
     with RaftNode(Config.local(["a"]), "a", Decorated) as node:
-        assert [Client(node).pay(2).wait(), Client(node).double(2).wait()] == [3, 4]
+        assert [Client(node).pay(2), Client(node).double(2)] == [3, 4]
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="older ones evaluate annotations at once")
@@ -153,4 +153,4 @@ def test_an_annotation_may_name_a_class_that_only_type_checkers_import():
             return price
 
     with RaftNode(Config.local(["a"]), "a", Prices) as node:
-        assert Client(node).set(3, timeout=1).wait() == 3
+        assert Client(node).set(3, timeout=1) == 3

@@ -10,6 +10,7 @@ import sys
 import threading
 import traceback
 
+import kontiki_raft
 from kontiki_raft import Config, RaftNode, Remote, Shared, SharedClient
 
 name, config = sys.argv[1], Config("cluster.json")
@@ -20,6 +21,11 @@ if name.startswith("node"):
 else:
     shared = SharedClient(Remote(config), lease=10)
 is_ending = threading.Event()
+
+
+def result(call):
+    """In the release, `SharedClient` returns a `Pending`."""
+    return call if hasattr(kontiki_raft, "AsyncSharedClient") else call.wait()
 
 
 def record(token):
@@ -35,9 +41,9 @@ def work():
                 record(guard.token)
                 values["count"] = values.get("count", 0) + 1
                 record(guard.token)
-            queue.push(name).wait()
-            with queue.take().wait():
-                shared.counter("done").add().wait()
+            result(queue.push(name))
+            with result(queue.take()):
+                result(shared.counter("done").add())
     except BaseException:
         traceback.print_exc()
         os._exit(1)
@@ -54,12 +60,12 @@ guards = {}
 for line in sys.stdin:
     action, _, lock = line.strip().partition(" ")
     if action == "hold":
-        guards[lock] = shared.lock(lock).acquire().wait()
+        guards[lock] = result(shared.lock(lock).acquire())
         print(guards[lock].token, flush=True)
     elif action == "try":
-        print(shared.lock(lock).try_acquire().wait(), flush=True)
+        print(result(shared.lock(lock).try_acquire()), flush=True)
     elif action == "release":
-        print(guards.pop(lock).release().wait(), flush=True)
+        print(result(guards.pop(lock).release()), flush=True)
     else:
         print(finish(), flush=True)
 finish()

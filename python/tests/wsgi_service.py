@@ -5,44 +5,46 @@ import logging
 import os
 import threading
 
-from kontiki_raft import Remote, RequestError, SharedClient
+from kontiki_raft import AsyncSharedClient, Remote, RequestError, SharedClient
 
 logging.basicConfig(format="%(process)d %(message)s")
 
 # With --preload, the parent uses a client before it forks.
-SharedClient(Remote(os.environ["CLUSTER"])).counter("starts").add().wait()
+SharedClient(Remote(os.environ["CLUSTER"])).counter("starts").add()
 
 
 @functools.cache
 def connect(process_id):
-    shared = SharedClient(Remote(os.environ["CLUSTER"]), lease=1)
+    remote = Remote(os.environ["CLUSTER"])
+    # The loops do not wait for their writes, because an outage would end them with an exception.
+    shared, writer = SharedClient(remote, lease=1), AsyncSharedClient(remote)
     for loop in [work, lead, follow]:
-        threading.Thread(target=loop, args=[shared], daemon=True).start()
+        threading.Thread(target=loop, args=[shared, writer], daemon=True).start()
     return shared
 
 
-def work(shared):
+def work(shared, writer):
     for job in shared.queue("jobs"):
         with job:
-            shared.map("results").put(job.value, os.getpid())
+            writer.map("results").put(job.value, os.getpid())
 
 
-def lead(shared):
+def lead(shared, writer):
     for guard in shared.lock("leader").campaign():
-        shared.map("leader").put("token", guard.token)
-        guard.lost().wait()
+        writer.map("leader").put("token", guard.token)
+        guard.lost()
 
 
-def follow(shared):
+def follow(shared, writer):
     for changes in shared.map("settings").watch():
         for key in changes.changed:
-            shared.map("seen").put(key, True)
+            writer.map("seen").put(key, True)
 
 
 def app(environ, start_response):
     shared = connect(os.getpid())
     try:
-        shared.queue("jobs").push(environ["PATH_INFO"][1:]).wait()
+        shared.queue("jobs").push(environ["PATH_INFO"][1:])
         start_response("200 OK", [])
     except RequestError:
         start_response("503 Service Unavailable", [])
