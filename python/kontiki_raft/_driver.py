@@ -5,7 +5,7 @@ import json
 from collections.abc import Callable
 
 from . import _outcome
-from ._native import encode
+from ._native import encode_reply
 from ._runtime import logger
 from .errors import Fatal
 from .replicated import Replicated, attributes_in, kind_of, parameters_of, values_of
@@ -98,7 +98,7 @@ class Driver:
             name, args, kwargs = _outcome.scan(call.lstrip(), 0)[0]
             # Further calls of Python functions would cost more than most commands.
             if name in self._unchecked:
-                return f"[{encode(getattr(state, name)(*args, **kwargs), 'reply')}]"
+                return encode_reply(getattr(state, name)(*args, **kwargs))
             return self._run(name, "command", args, kwargs)
         except _FATAL:
             raise
@@ -133,7 +133,7 @@ class Driver:
             logger.error("%s", problem)
             raise AttributeError(problem)
         method = getattr(self._state, name)
-        return f"[{encode(self._checked(name, kind, lambda: method(*args, **kwargs)), 'reply')}]"
+        return encode_reply(self._checked(name, kind, lambda: method(*args, **kwargs)))
 
     def _checked(self, method: str, kind: str, run: Callable[[], object]) -> object:
         """Logs a fault that would otherwise show only at the first snapshot, or never.

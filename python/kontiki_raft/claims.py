@@ -9,7 +9,7 @@ from ._native import decode
 from ._waiting import Asynchronous, Blocking, Waiting, call, check_may_block, run
 from .endless import AsyncEndless, Endless, _Endless
 from .errors import Error, Lost, RequestError
-from .pending import Pending
+from .pending import Pending, limit_of
 
 C = TypeVar("C", bound="_Claim")
 
@@ -36,7 +36,7 @@ class _Claim(Waiting):
     @call
     def lost(self, *, timeout: float | None = None) -> Pending[None]:
         """Ends when `is_held` becomes false. Stop the work then."""
-        return Pending(self._claim.lost(), decode, timeout)
+        return Pending(self._claim.lost(), decode, limit_of(timeout))
 
     def _finish(self) -> Pending[None]:
         return Pending(self._claim.finish(), decode)

@@ -105,9 +105,9 @@ class _Lock(Generic[G]):
         """Waits for the lock. After `timeout` seconds, raises `TimeoutError`."""
         if timeout is None and self._client.timeout is None:
             self._refuse_nesting()
-        (client, timeout), caller = limited(self._client, timeout), _caller()
+        (client, limit), caller = limited(self._client, timeout), _caller()
         sent = client.acquire(self.name, self._published)
-        return _PendingClaim(sent, lambda it: self._guard(it, caller), client, self._what, timeout)
+        return _PendingClaim(sent, lambda it: self._guard(it, caller), client, self._what, limit)
 
     @call
     def try_acquire(self) -> Pending[G | None]:

@@ -81,8 +81,8 @@ class _Prefix(Waiting, Generic[V]):
     @call
     def read(self, key: str) -> Pending[Versioned[V] | None]:
         """Returns the value with its version, or `None` if the key is missing."""
-        convert = _versioned if key.startswith(self._prefix) else lambda _: None
-        return Pending(self._client.get(self.name, key), convert)
+        sent = self._client.get(self.name, key)
+        return Pending(sent, _versioned if key.startswith(self._prefix) else lambda _: None)
 
     @call
     def count(self) -> Pending[int]:
@@ -105,8 +105,8 @@ class _Prefix(Waiting, Generic[V]):
     ) -> Pending[Changes[V]]:
         """Waits for changes of all keys or one key. Version 0 returns everything at once."""
         self._check_key(key)
-        client, timeout = limited(self._client, timeout)
-        return Pending(self._watch(client, version, key), _changes, timeout)
+        client, limit = limited(self._client, timeout)
+        return Pending(self._watch(client, version, key), _changes, limit)
 
     def _check_key(self, key: str | None) -> None:
         if key is not None and not key.startswith(self._prefix):
@@ -230,9 +230,9 @@ class _Map(_Prefix[V], Generic[K, V]):
         It takes over the key of another holder. But after this client has lost the key, it waits
         for the end of that holder, and a write to the key raises `Lost`.
         """
-        client, timeout = limited(self._client, timeout)
+        client, limit = limited(self._client, timeout)
         sent = client.hold(self.name, key, encode_stored(value, "value"))
-        return _PendingClaim(sent, self._key_class, client, f"the key {key!r}", timeout)
+        return _PendingClaim(sent, self._key_class, client, f"the key {key!r}", limit)
 
     @call
     def try_hold(self, key: str, value: V) -> Pending[K | None]:

@@ -8,19 +8,18 @@ import os
 import time
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from . import _native, _runtime
-from .errors import Error
+from .errors import Error, Unavailable
 
 T = TypeVar("T")
 
 _NO_VALUE = "a Pending is not its result: await it or call wait(), and use the result"
 # Maximum time for which an interrupted wait for a lock or a job waits to leave its queue.
 LEAVE_SECONDS = 1.0
-# Time that the cluster has to grant a free lock, even if the timeout of the wait is shorter. It is
-# below the shortest timeout of the requests, so that an outage still raises `TimeoutError`.
-_ANSWER_SECONDS = 0.9
+# Time after the timeout of a wait in which the cluster must confirm that nothing has happened.
+_ANSWER_SECONDS = 2.0
 # A greenlet is woken when its result is there. It also checks at this interval, because gevent
 # ends a program in which nothing but a foreign thread can wake a greenlet.
 _GREENLET_SECONDS = 5.0
@@ -41,6 +40,24 @@ class _Reminder:
             warnings.warn(self._text, RuntimeWarning, stacklevel=2)
 
 
+class _Limit(NamedTuple):
+    """The longest time of each wait for a call."""
+
+    seconds: float = math.inf
+    # Whether the call would have ended by then if the cluster worked.
+    shows_outage: bool = False
+
+    def error(self) -> Exception:
+        if not self.shows_outage:
+            return TimeoutError(f"timed out after {self.seconds:g} s")
+        error = Unavailable(f"the cluster has not answered within {self.seconds:g} s")
+        error.kind = "unavailable"
+        return error
+
+
+_NO_LIMIT = _Limit()
+
+
 class Pending(Generic[T]):
     """A call that has been sent. A command continues even if nobody waits for it.
 
@@ -48,15 +65,14 @@ class Pending(Generic[T]):
     result, so a condition or a comparison with a value raises `TypeError`.
     """
 
-    __slots__ = ("_call", "_convert", "_timeout")
+    __slots__ = ("_call", "_convert", "_limit")
 
     def __init__(
-        self, call: _native.Call, convert: Callable[[Any], T], timeout: float | None = None
+        self, call: _native.Call, convert: Callable[[Any], T], limit: _Limit = _NO_LIMIT
     ) -> None:
         self._call = call
         self._convert = convert
-        # The limit of each wait.
-        self._timeout = None if timeout is None else _checked(timeout)
+        self._limit = limit
 
     def wait(self, timeout: float | None = None) -> T:
         """Blocks until the result is there. Raises `TimeoutError` after `timeout` seconds."""
@@ -64,8 +80,8 @@ class Pending(Generic[T]):
         return self._convert(self._block(timeout) if output is None else output)
 
     def _block(self, timeout: float | None) -> Any:
-        timeout = _shortest(timeout, self._timeout)
-        end = time.monotonic() + timeout
+        is_own = timeout is not None and timeout < self._limit.seconds
+        end = time.monotonic() + ((timeout or 0) if is_own else self._limit.seconds)
         while True:
             left = max(0.0, end - time.monotonic())
             if _runtime.uses_gevent():
@@ -74,12 +90,10 @@ class Pending(Generic[T]):
                 output = self._call.wait(min(left, _runtime.SLICE_SECONDS))
             if output is not None:
                 return output
+            if left == 0 and is_own:
+                raise TimeoutError(f"there is no result after {timeout} s; a command continues")
             if left == 0:
-                raise self._timed_out(timeout)
-
-    def _timed_out(self, seconds: float) -> TimeoutError:
-        rest = "; a command continues" if self._timeout is None else ""
-        return TimeoutError(f"there is no result after {seconds} s{rest}")
+                raise self._limit.error()
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._result().__await__()
@@ -93,7 +107,7 @@ class Pending(Generic[T]):
             is_late = True
             woken.set()
 
-        timer = None if self._timeout is None else loop.call_later(self._timeout, expire)
+        timer = None if self._limit is _NO_LIMIT else loop.call_later(self._limit.seconds, expire)
         try:
             while True:
                 woken.clear()
@@ -102,7 +116,7 @@ class Pending(Generic[T]):
                 if output is not None:
                     return self._convert(output)
                 if is_late:
-                    raise self._timed_out(self._timeout or 0)
+                    raise self._limit.error()
                 await woken.wait()
         finally:
             wakers.pop(token, None)
@@ -120,27 +134,22 @@ class Pending(Generic[T]):
     __hash__ = object.__hash__
 
 
-def _checked(timeout: float) -> float:
+def limit_of(timeout: float | None) -> _Limit:
     """Refuses -1 as well, with which `threading.Lock` waits without a limit."""
-    if not timeout >= 0:
+    if timeout is not None and not timeout >= 0:
         raise ValueError(f"timeout must be at least 0 seconds, or None, not {timeout}")
-    return timeout
+    return _NO_LIMIT if timeout is None or timeout == math.inf else _Limit(timeout)
 
 
-def _shortest(first: float | None, second: float | None) -> float:
-    return min(math.inf if first is None else first, math.inf if second is None else second)
+def limited(client: _native.Structures, timeout: float | None) -> tuple[_native.Structures, _Limit]:
+    """Returns the client and the limit for a wait whose timeout the cluster must confirm.
 
-
-def limited(
-    client: _native.Structures, timeout: float | None
-) -> tuple[_native.Structures, float | None]:
-    """Returns the client and the timeout for the `Pending` of a wait for a claim or a change.
-
-    A short timeout could end before any answer, so the cluster decides about it.
+    Otherwise, an outage would look like an empty queue.
     """
-    if timeout is None or _checked(timeout) >= _ANSWER_SECONDS:
-        return client, timeout
-    return client.within(_shortest(timeout, client.timeout)), _ANSWER_SECONDS
+    if (limit := limit_of(timeout)) is _NO_LIMIT:
+        return client, limit
+    seconds = limit.seconds if client.timeout is None else min(limit.seconds, client.timeout)
+    return client.within(seconds), _Limit(limit.seconds + _ANSWER_SECONDS, shows_outage=True)
 
 
 def _wait_in_greenlet(call: _native.Call, seconds: float) -> Any:
@@ -174,9 +183,9 @@ class _PendingClaim(Pending[T]):
         convert: Callable[[Any], T],
         client: _native.Structures,
         what: str,
-        timeout: float | None = None,
+        limit: _Limit = _NO_LIMIT,
     ) -> None:
-        super().__init__(call, convert, timeout)
+        super().__init__(call, convert, limit)
         self._client = client
         self._reminder = _Reminder(
             f"nobody has waited for {what}, so this process has not received it. The call returns "
@@ -200,7 +209,7 @@ class _PendingClaim(Pending[T]):
     async def _result(self) -> T:
         try:
             return await super()._result()
-        except (asyncio.CancelledError, TimeoutError) as error:
+        except (asyncio.CancelledError, TimeoutError, Unavailable) as error:
             with contextlib.suppress(Error):
                 if (leaving := self._give_up(error)) is not None:
                     await leaving
@@ -209,6 +218,6 @@ class _PendingClaim(Pending[T]):
     def _give_up(self, error: BaseException) -> Pending[str] | None:
         """Ends the wait. Returns its release, which must precede an exit."""
         self._call.cancel()
-        if isinstance(error, Error):  # the call has ended by itself
+        if isinstance(error, Error):  # the call has ended by itself, or there is an outage
             return None
         return Pending(self._client.within(LEAVE_SECONDS).earlier_commands(), str)

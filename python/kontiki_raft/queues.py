@@ -1,6 +1,7 @@
 """Queues of jobs."""
 
 import asyncio
+import contextlib
 import weakref
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, NoReturn, TypeVar
@@ -66,6 +67,12 @@ class _Job(_Claim, Generic[V]):
                 _runtime.logger.warning("%s returns, because %s", loop._what, reason)
                 self._claim.fail(reason, None)
         self._claim.abandon()
+
+    def __del__(self) -> None:
+        with contextlib.suppress(Exception):  # in a forked child, or at the end of the interpreter
+            if self.is_held() and not self._has_transaction:
+                text = "a job returns, because it was dropped without `with job` or `job.done()`"
+                _runtime.logger.warning(text)
 
     def _begin_block(self) -> None:
         self._check_round()
@@ -151,9 +158,9 @@ class _Queue(Generic[J, V]):
     @call
     def take(self, *, timeout: float | None = None) -> Pending[J]:
         """Waits for a job, which you can pass on. After `timeout` seconds: `TimeoutError`."""
-        client, timeout = limited(self._client, timeout)
+        client, limit = limited(self._client, timeout)
         sent = client.take(self.name, self._attempts, self._delays)
-        return _PendingClaim(sent, self._job_class, client, self._what, timeout)
+        return _PendingClaim(sent, self._job_class, client, self._what, limit)
 
     @call
     def waiting(self) -> Pending[int]:

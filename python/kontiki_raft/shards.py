@@ -12,7 +12,7 @@ from ._native import decode
 from ._waiting import Asynchronous, Blocking, call
 from .errors import Lost, RequestError
 from .locks import AsyncGuard, Guard, _Guard
-from .pending import Pending, _PendingClaim
+from .pending import Pending, _PendingClaim, limit_of
 
 S = TypeVar("S", bound="_Shard")
 
@@ -29,7 +29,7 @@ class _Shard(_Guard):
     @call
     def wanted_back(self, *, timeout: float | None = None) -> Pending[None]:
         """Ends when `is_wanted_back` becomes true."""
-        return Pending(self._claim.wanted_back(), decode, timeout)
+        return Pending(self._claim.wanted_back(), decode, limit_of(timeout))
 
 
 class Shard(_Shard, Guard):
@@ -54,7 +54,7 @@ class _Shards(Generic[S]):
         """Waits until this process gets a further shard, also during an outage."""
         what = f"the shards {self.name!r}"
         convert = functools.partial(self._shard_class, name=self.name)
-        return _PendingClaim(self._shards.acquire(), convert, self._client, what, timeout)
+        return _PendingClaim(self._shards.acquire(), convert, self._client, what, limit_of(timeout))
 
     def leave(self) -> None:
         """Stops taking part. All shards are wanted back, and `acquire` raises `Lost`."""

@@ -72,10 +72,22 @@ impl EncodedChanges {
     }
 }
 
-/// Encodes a command, a query or a reply. Tuples become lists. Errors call the value `name`.
+/// Encodes a command or a query. Tuples become lists. Errors call the value `name`.
 #[pyfunction]
 pub fn encode(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
     Writer::default().finish(value, name)
+}
+
+/// Encodes the result of a method, in the format of `kontiki_raft._outcome`.
+#[pyfunction]
+pub fn encode_reply(value: &Bound<'_, PyAny>) -> PyResult<String> {
+    let mut writer = Writer { out: b"[".to_vec(), ..Writer::default() };
+    writer.write(value, 0).map_err(|Refusal { path, problem }| {
+        let problem = format!("{problem}. The method has run, and its changes remain");
+        Refusal { path, problem }.into_error("reply")
+    })?;
+    writer.out.push(b']');
+    Ok(writer.into_text())
 }
 
 /// Encodes a value of a structure. Its integers can have 128 bits, as in Rust, and its keys are sorted.

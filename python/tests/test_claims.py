@@ -5,9 +5,9 @@ import sys
 import threading
 
 import pytest
+from support import eventually
 
 from kontiki_raft import Config, Lost, RaftNode, Remote, Shared, SharedClient
-from support import eventually
 
 
 @pytest.fixture(params=["member", "remote"])

@@ -9,6 +9,7 @@ from collections.abc import Mapping, MutableMapping
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support import Stock, eventually
 
 import kontiki_raft
 from kontiki_raft import (
@@ -24,7 +25,6 @@ from kontiki_raft import (
     Remote,
     SharedClient,
 )
-from support import Stock, eventually
 
 
 @pytest.fixture

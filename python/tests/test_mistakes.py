@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support import Stock, Users, eventually
 
 from kontiki_raft import (
     AsyncClient,
@@ -21,7 +22,6 @@ from kontiki_raft import (
     SharedClient,
     command,
 )
-from support import Stock, Users, eventually
 
 
 @pytest.fixture
@@ -146,9 +146,35 @@ def test_a_wait_without_time_receives_only_a_free_lock_or_a_ready_job(cluster):
     assert shared.list() == []
 
 
-def test_a_wait_without_time_raises_timeout_error_in_an_outage(config):
-    with pytest.raises(TimeoutError):
-        SharedClient(Remote(config)).lock("work").acquire(timeout=0)
+@pytest.mark.parametrize("timeout", [0, 3])
+def test_an_outage_does_not_look_like_an_empty_queue(config, timeout):
+    async def take():
+        await AsyncSharedClient(Remote(config)).queue("jobs").take(timeout=timeout)
+
+    with pytest.raises(RequestError) as blocking:
+        SharedClient(Remote(config)).lock("work").acquire(timeout=timeout)
+    with pytest.raises(RequestError) as awaited:
+        asyncio.run(take())
+    assert blocking.value.is_outage and awaited.value.is_outage
+
+
+def test_a_dropped_job_returns_with_a_warning(cluster, caplog):
+    queue = SharedClient(cluster).queue("jobs")
+    queue.push(7)
+    assert queue.take().value == 7
+    assert "dropped without `with job`" in caplog.text
+    with queue.take() as job:
+        assert job.attempt == 2
+
+
+def test_a_reply_that_json_cannot_keep_says_that_its_command_has_run(config):
+    class Tags(Stock):
+        @command
+        def tag(self):
+            return {1}
+
+    with RaftNode(config, "a", Tags) as node, pytest.raises(TypeError, match="method has run"):
+        Client(node).tag()
 
 
 def test_a_client_reads_its_own_writes(cluster):

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support import NAMES, eventually
 
 from kontiki_raft import (
     AsyncSharedClient,
@@ -17,7 +18,6 @@ from kontiki_raft import (
     SharedClient,
     Unavailable,
 )
-from support import NAMES, eventually
 
 
 @pytest.fixture

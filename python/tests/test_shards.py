@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from support import eventually
 
 from kontiki_raft import (
     AsyncSharedClient,
@@ -15,7 +16,6 @@ from kontiki_raft import (
     Shared,
     SharedClient,
 )
-from support import eventually
 
 
 @pytest.fixture

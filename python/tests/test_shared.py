@@ -6,9 +6,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from support import eventually
 
 from kontiki_raft import AsyncSharedClient, Config, Lost, RaftNode, Remote, Shared, SharedClient
-from support import eventually
 
 
 def test_a_map_is_a_mapping_with_versions(start):

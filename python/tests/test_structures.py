@@ -4,6 +4,7 @@ import asyncio
 import os
 
 import pytest
+from support import Stock, eventually
 
 from kontiki_raft import (
     AsyncSharedClient,
@@ -18,7 +19,6 @@ from kontiki_raft import (
     Shared,
     SharedClient,
 )
-from support import Stock, eventually
 
 
 @pytest.fixture(params=["member", "remote"])
