@@ -33,6 +33,13 @@ class _Claim(Waiting):
         """Returns the `cause` of `Lost`, or `None` while it is held. Never blocks."""
         return self._claim.loss()
 
+    def keep_alive(self) -> None:
+        """Starts the time of the watchdog again, for this claim alone. Never blocks.
+
+        From the first call on, the `keep_alive` of the client no longer counts for it.
+        """
+        self._claim.keep_alive()
+
     @call
     def lost(self, *, timeout: float | None = None) -> Pending[None]:
         """Ends when `is_held` becomes false. Stop the work then."""
@@ -147,3 +154,8 @@ class AsyncTerms(_Terms[C]):
 
     def __aiter__(self) -> AsyncEndless[C]:
         return _AsyncRounds(*self._source)
+
+
+def text_of(reason: object) -> str:
+    text = repr(reason) if isinstance(reason, BaseException) else str(reason)
+    return text.encode(errors="backslashreplace").decode()  # a file name can have surrogates

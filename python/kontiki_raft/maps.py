@@ -219,9 +219,12 @@ class _Map(_Prefix[V], Generic[K, V]):
         return Pending(self._client.time_left(self.name, key), decode)
 
     @call
-    def renew(self, key: str, ttl: float) -> Pending[bool]:
-        """Lets a key expire after `ttl` seconds, and wakes no watcher. False if it is missing."""
-        return Pending(self._client.renew(self.name, key, ttl), decode)
+    def renew(self, key: str, ttl: float, version: int | None = None) -> Pending[bool]:
+        """Lets a key expire after `ttl` seconds, and wakes no watcher.
+
+        The result is false if the key is missing, or does not have the given `version`.
+        """
+        return Pending(self._client.renew(self.name, key, ttl, version), decode)
 
     @call
     def hold(self, key: str, value: V, *, timeout: float | None = None) -> Pending[K]:

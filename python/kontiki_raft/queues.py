@@ -10,9 +10,9 @@ from . import _native, _runtime
 from ._native import decode, encode_stored
 from ._typing import V
 from ._waiting import Asynchronous, Blocking, call
-from .claims import _AsyncClaim, _AsyncRounds, _BlockingClaim, _BlockingRounds, _Claim, _Rounds
+from .claims import _AsyncClaim, _AsyncRounds, _BlockingClaim, _BlockingRounds, _Claim, _Rounds, text_of
 from .endless import AsyncEndless, Endless
-from .errors import Lost
+from .errors import Lost, Refused
 from .pending import Pending, _PendingClaim, limited
 
 J = TypeVar("J", bound="_Job[Any]")
@@ -32,6 +32,13 @@ class _Job(_Claim, Generic[V]):
         self.attempt: int = claim.number
         self._returned_by: weakref.ref[_Rounds[Any]] | None = None
 
+    @property
+    def id(self) -> int:
+        """The id that `push` has returned. It is the same in each attempt."""
+        if self._claim.job_id is None:
+            raise Refused("the node that has granted this job sends no id; upgrade all nodes")
+        return self._claim.job_id
+
     @call
     def done(self) -> Pending[None]:
         self._check_round()
@@ -45,12 +52,12 @@ class _Job(_Claim, Generic[V]):
     @call
     def fail(self, reason: object) -> Pending[None]:
         """Returns the job after a failed attempt, as an exception in `with` does."""
-        return Pending(self._claim.fail(_text_of(reason), None), decode)
+        return Pending(self._claim.fail(text_of(reason), None), decode)
 
     @call
     def retry_after(self, seconds: float, reason: object) -> Pending[None]:
         """Like `fail`, with this delay instead of that of the queue."""
-        return Pending(self._claim.fail(_text_of(reason), seconds), decode)
+        return Pending(self._claim.fail(text_of(reason), seconds), decode)
 
     def _check_round(self) -> None:
         """Also lets the loop raise, because a pool hides the exceptions of its threads."""
@@ -90,7 +97,7 @@ class _Job(_Claim, Generic[V]):
         if (is_exit or is_stop) and self.is_held():
             self._claim.put_back()
         elif error is not None and self.is_held():
-            self._claim.fail(_text_of(error), None)
+            self._claim.fail(text_of(error), None)
         super()._give_up(error)
         if error is None:
             self._check_round()
@@ -151,7 +158,7 @@ class _Queue(Generic[J, V]):
 
     @call
     def push_after(self, seconds: float, job: V) -> Pending[int]:
-        """Stores the job at once, and appends it after this time."""
+        """Stores the job at once, and appends it after this time, which may have passed."""
         text = encode_stored(job, "job")
         return Pending(self._client.push_after(self.name, seconds, text), decode)
 
@@ -240,8 +247,3 @@ def _listed(output: tuple[str, list[str]]) -> list[ListedJob]:
 def _fields_of(fields: str, values: list[str]) -> list[tuple[Any, ...]]:
     jobs = zip(decode(fields), values, strict=True)
     return [(id, attempts, decode(value), *rest) for (id, attempts, *rest), value in jobs]
-
-
-def _text_of(reason: object) -> str:
-    text = repr(reason) if isinstance(reason, BaseException) else str(reason)
-    return text.encode(errors="backslashreplace").decode()  # a file name can have surrogates

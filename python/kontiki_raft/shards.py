@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 from . import _native, _runtime
 from ._native import decode
 from ._waiting import Asynchronous, Blocking, call
+from .claims import text_of
 from .errors import Lost, RequestError
 from .locks import AsyncGuard, Guard, _Guard
 from .pending import Pending, _PendingClaim, limit_of
@@ -21,6 +22,18 @@ class _Shard(_Guard):
     def __init__(self, claim: _native.Claim, name: str) -> None:
         super().__init__(claim, f"{name}, shard {claim.number}", {})
         self.number: int = claim.number
+
+    def fail(self, reason: object) -> None:
+        """Ends the work after an error, as an exception in `with` or `run` does. Never blocks.
+
+        This process receives the shard again after 0, 5, 30, 150 and then always 300 s.
+        """
+        self._claim.fail_shard(text_of(reason))
+
+    def _give_up(self, error: object) -> None:
+        if isinstance(error, Exception) and not _is_loss(error):
+            self.fail(error)
+        super()._give_up(error)
 
     def is_wanted_back(self) -> bool:
         """Returns whether the work must end. Unless the shard is lost, you can finish a step."""
@@ -67,9 +80,12 @@ class _Shards(Generic[S]):
         except asyncio.CancelledError:
             raise
         except BaseException as error:
-            if isinstance(error, RequestError) and (error.is_outage or isinstance(error, Lost)):
+            if _is_loss(error):
                 text = "the work on shard %s of %r has ended: %s"
                 _runtime.logger.warning(text, shard.number, self.name, error)
+            elif isinstance(error, Exception):
+                _runtime.logger.exception("shard %s of %r has raised", shard.number, self.name)
+                shard.fail(error)
             else:
                 self._failures.append(error)
                 self.leave()
@@ -85,10 +101,10 @@ class Shards(_Shards[Shard], Blocking):
     _shard_class = Shard
 
     def run(self, work: Callable[[Shard], object]) -> None:
-        """Calls `work` in a thread for each shard of this process, until `leave` or an exception.
+        """Calls `work` in a thread for each shard of this process, until `leave` or Ctrl-C.
 
-        `work` must return when its shard is wanted back, and `run` waits for this. `Lost` and an
-        outage end only this call of `work`. Any other exception ends `run`, which raises it.
+        `work` must return when its shard is wanted back, and `run` waits for this. An exception is
+        logged, and only its shard pauses (`Shard.fail`). `sys.exit` in `work` ends `run`.
         """
 
         def serve(shard: Shard) -> None:
@@ -147,6 +163,10 @@ class AsyncShards(_Shards[AsyncShard], Asynchronous):
             self.leave()
             await asyncio.gather(*tasks, return_exceptions=True)
         self._raise_failure()
+
+
+def _is_loss(error: BaseException) -> bool:
+    return isinstance(error, RequestError) and (error.is_outage or isinstance(error, Lost))
 
 
 @contextlib.contextmanager

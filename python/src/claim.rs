@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pyo3::prelude::*;
 
 use crate::call::{Call, Output, call, text};
-use crate::errors::{Failure, duration, name_of};
+use crate::errors::{Failure, delay, name_of};
 use crate::json::Stored;
 use crate::keep_open::KeepOpen;
 use crate::process::Local;
@@ -41,6 +41,8 @@ pub struct Claim {
     /// The job as JSON text.
     #[pyo3(get)]
     job: String,
+    #[pyo3(get)]
+    job_id: Option<u64>,
     /// The attempt of a job, or the number of a shard.
     #[pyo3(get)]
     number: u32,
@@ -63,8 +65,9 @@ impl Claim {
             Held::Key(key) => (key.token(), String::new(), 0),
             Held::Shard(shard) => (shard.token(), String::new(), shard.number()),
         };
+        let job_id = if let Held::Job(job) = &held { job.id() } else { None };
         let state = Arc::new(Local::new(Mutex::new(Some((held, client)))));
-        Output::object(Claim { token, job, number, state, last_loss: Arc::default() })
+        Output::object(Claim { token, job, job_id, number, state, last_loss: Arc::default() })
     }
 
     fn state(&self) -> Result<MutexGuard<'_, State>, Failure> {
@@ -123,6 +126,25 @@ impl Claim {
         self.take().map(drop)
     }
 
+    /// Lets a shard pause, unless the program has already ended it.
+    fn fail_shard(&self, reason: &str) -> Result<(), Failure> {
+        if let Some((Held::Shard(shard), _client)) = self.take()? {
+            shard.fail(reason);
+        }
+        Ok(())
+    }
+
+    fn keep_alive(&self) -> Result<(), Failure> {
+        match &*self.state()? {
+            Some((Held::Lock(guard), _)) => guard.keep_alive(),
+            Some((Held::Job(job), _)) => job.keep_alive(),
+            Some((Held::Key(key), _)) => key.keep_alive(),
+            Some((Held::Shard(shard), _)) => shard.keep_alive(),
+            None => {}
+        }
+        Ok(())
+    }
+
     /// Returns a job without a failed attempt.
     fn put_back(&self) -> Result<Call, Failure> {
         let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
@@ -130,7 +152,7 @@ impl Claim {
     }
 
     fn fail(&self, reason: &str, seconds: Option<f64>) -> Result<Call, Failure> {
-        let delay = seconds.map(duration).transpose()?;
+        let delay = seconds.map(delay).transpose()?;
         let Some((Held::Job(job), client)) = self.take()? else { return Err(has_ended()) };
         Ok(match delay {
             Some(delay) => call(&client, job.retry_after(delay, reason), text),

@@ -121,6 +121,11 @@ pub fn name_of(loss: shared::Loss) -> String {
     serde_json::json!(loss).as_str().unwrap_or_default().to_string()
 }
 
+/// Converts the time until a job is due, which may have passed already.
+pub fn delay(seconds: f64) -> Result<std::time::Duration, Failure> {
+    duration(if seconds < 0.0 { 0.0 } else { seconds })
+}
+
 /// Converts a time in seconds.
 pub fn duration(seconds: f64) -> Result<std::time::Duration, Failure> {
     let invalid = |_| Failure::new("invalid", format!("{seconds} is not a time in seconds"));

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::call::{Call, Output, call, text};
 use crate::claim::{Claim, Held};
-use crate::errors::{Failure, duration};
+use crate::errors::{Failure, delay, duration};
 use crate::json::{EncodedChanges, Stored};
 use crate::keep_open::KeepOpen;
 use crate::node::Node;
@@ -230,8 +230,11 @@ impl Structures {
         self.json(self.map(name, None)?.prefix(prefix).remove_all())
     }
 
-    fn renew(&self, name: &str, key: &str, seconds: f64) -> Sent {
-        self.json(self.map(name, None)?.renew(key, duration(seconds)?))
+    fn renew(&self, name: &str, key: &str, seconds: f64, version: Option<u64>) -> Sent {
+        let (map, ttl) = (self.map(name, None)?, duration(seconds)?);
+        self.json(
+            version.map_or_else(|| map.renew(key, ttl), |it| map.compare_and_renew(key, it, ttl)),
+        )
     }
 
     fn time_left(&self, name: &str, key: &str) -> Sent {
@@ -275,7 +278,7 @@ impl Structures {
     }
 
     fn push_after(&self, name: &str, seconds: f64, json: &str) -> Sent {
-        let push = self.client()?.queue(name).push_after(duration(seconds)?, &value(json)?);
+        let push = self.client()?.queue(name).push_after(delay(seconds)?, &value(json)?);
         self.json(push)
     }
 
@@ -363,7 +366,7 @@ impl Structures {
                 "add" => all.add(&client.counter(name), number),
                 "set" => all.set(&client.counter(name), number),
                 "push" => {
-                    let delay = duration(seconds.unwrap_or_default())?;
+                    let delay = delay(seconds.unwrap_or_default())?;
                     all.push_after(&client.queue(name), delay, &value(&json)?)
                 }
                 _ => return Err(Failure::new("invalid", format!("unknown kind of step: {kind}"))),

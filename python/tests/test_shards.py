@@ -1,7 +1,9 @@
 """Work that is divided among processes, and the faults with which a user tests it."""
 
 import asyncio
+import sys
 import threading
+import time
 
 import pytest
 from support import eventually
@@ -54,21 +56,52 @@ def test_a_member_and_a_remote_client_divide_the_shards():
         other.join()
 
 
-def test_an_exception_ends_all_work_and_is_raised(node):
+def test_an_exit_ends_all_work_and_is_raised(node):
     started, finished = threading.Barrier(3), []
 
     def work(shard):
         started.wait()
         if shard.number == 0:
-            raise KeyError("broken")
+            sys.exit("broken")
         shard.wanted_back()
         SharedClient(node).transaction().if_held(shard).commit()
         finished.append(shard.number)
 
-    with pytest.raises(KeyError, match="broken"):
+    with pytest.raises(SystemExit, match="broken"):
         SharedClient(node).shards("work", 3).run(work)
     assert sorted(finished) == [1, 2]
     eventually(lambda: SharedClient(node).list() == [])
+
+
+def test_an_exception_pauses_only_its_shard(node, caplog):
+    shards, starts = SharedClient(node).shards("work", 3), []
+
+    def work(shard):
+        starts.append((shard.number, time.monotonic()))
+        if shard.number == 1 and len(starts) < 5:
+            raise KeyError("bad record")
+        shard.wanted_back()
+
+    thread = threading.Thread(target=shards.run, args=[work], daemon=True)
+    thread.start()
+    eventually(lambda: len(starts) == 5)
+    shards.leave()
+    thread.join()
+    assert sorted(number for number, _ in starts) == [0, 1, 1, 1, 2]
+    _, second, third = (at for number, at in starts if number == 1)
+    assert third - second >= 5
+    assert "shard 1 of 'work' has raised" in caplog.text and "bad record" in caplog.text
+
+
+def test_other_threads_do_not_keep_a_shard_alive_that_hangs(node):
+    shared = SharedClient(node, watchdog=2)
+    shards = shared.shards("work", 2)
+    hanging, working = shards.acquire(), shards.acquire()
+    hanging.keep_alive()
+    eventually(lambda: shared.keep_alive() or working.keep_alive() or hanging.loss())
+    assert (hanging.loss(), working.loss()) == ("watchdog", None)
+    hanging._claim.abandon()
+    working.release()
 
 
 def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):

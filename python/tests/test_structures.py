@@ -152,3 +152,24 @@ def test_a_node_and_a_remote_client_report_the_feature_level():
         remote.client_request(Request.compare_states().urgent()).wait()
         assert node.check_committed_entry().feature_level == 4
         eventually(lambda: remote.feature_level == 4)
+
+
+def test_a_job_has_its_id_and_is_due_at_once_after_a_time_that_has_passed(start):
+    shared = SharedClient(start(Shared)[0], timeout=30)
+    queue = shared.queue("jobs")
+    ids = [queue.push_after(-0.2, 1), *shared.transaction().push_after(queue, -1, 2).commit().jobs]
+    first, second = queue.take(), queue.take()
+    assert [first.id, second.id] == ids
+    second.done()
+    first.retry_after(-5, "later")
+    with queue.take() as job:
+        assert job.id == ids[0]
+    with pytest.raises(Refused, match="not a time"):
+        queue.push_after(float("nan"), 3)
+
+
+def test_renew_can_require_a_version(start):
+    leaders = SharedClient(start(Shared)[0]).map("leaders", ttl=600)
+    former, current = leaders.put("db", "ann"), leaders.put("db", "bob")
+    assert not leaders.renew("db", 9000, former) and leaders.time_left("db") <= 600
+    assert leaders.renew("db", 9000, current) and leaders.time_left("db") > 600

@@ -79,6 +79,8 @@ pub struct Topic(pub(crate) TopicKind);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum TopicKind {
     Hash(u64),
+    /// Too many topics have changed to name them.
+    All,
     /// Its `next_tick` in milliseconds.
     NextTick(u64),
     NoTick,
@@ -87,6 +89,8 @@ pub(crate) enum TopicKind {
 }
 
 impl Topic {
+    pub(crate) const ALL: Topic = Topic(TopicKind::All);
+
     /// Creates the topic of any value, such as a key. Values with the same hash share their topic,
     /// which only causes additional checks. A topic is valid only in its process.
     pub fn new(value: impl Hash) -> Topic {

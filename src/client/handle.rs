@@ -242,8 +242,7 @@ impl Handle {
         if !self.hub.backend.is_crowded() {
             caller.set_must_wait(false);
         } else if self.may_wait_for_room && !callback_guard::inside_node() {
-            let default = Duration::from_micros(self.hub.config.settings().request_timeout_us);
-            let (mut barrier, limit) = (self.hub.barrier(None), self.timeout.unwrap_or(default));
+            let (mut barrier, limit) = (self.hub.barrier(None), self.request_time());
             let wait = &mut || drop(barrier.wait_timeout(limit));
             WAIT_WRAPPER.get().copied().unwrap_or(|wait| wait())(wait);
             caller.set_must_wait(false);
@@ -260,6 +259,12 @@ impl Handle {
 impl Handle {
     pub(crate) fn config(&self) -> &Config {
         &self.hub.config
+    }
+
+    /// Returns the time after which each of its requests ends.
+    pub(crate) fn request_time(&self) -> Duration {
+        let default = Duration::from_micros(self.hub.config.settings().request_timeout_us);
+        self.timeout.unwrap_or(default)
     }
 
     /// Returns the name of the node, unless this is a remote client.

@@ -77,8 +77,8 @@ pub(crate) struct MachineHost {
     /// The topics whose watches were not checked yet.
     changed: Vec<Topic>,
     watches: Watches,
-    /// Whether a snapshot was restored since the watches were last checked.
-    is_restored: bool,
+    /// Whether any topic may have changed since the watches were last checked, as by a restore.
+    has_changed_all: bool,
 }
 
 impl MachineHost {
@@ -106,7 +106,7 @@ impl MachineHost {
             extension_bytes: None,
             changed: Vec::new(),
             watches: Watches::default(),
-            is_restored: false,
+            has_changed_all: false,
         }
     }
 
@@ -348,6 +348,7 @@ impl MachineHost {
         for topic in machine.take_changes() {
             match topic.0 {
                 TopicKind::Hash(_) => self.changed.push(topic),
+                TopicKind::All => self.has_changed_all = true,
                 TopicKind::NextTick(ms) => {
                     self.tick_requests.inner = Some(Duration::from_millis(ms))
                 }
@@ -413,7 +414,7 @@ impl MachineHost {
     ) {
         self.read_changes(at.0);
         let mut topics = std::mem::take(&mut self.changed);
-        if std::mem::take(&mut self.is_restored) {
+        if std::mem::take(&mut self.has_changed_all) {
             topics = self.watches.topics();
         }
         self.watches.forget_answers();
@@ -523,7 +524,7 @@ impl MachineHost {
             _ if self.contains < index => return Err(lost_machine_state(self.contains).into()),
             _ => {}
         }
-        (self.is_foreign, self.is_restored) = (false, true);
+        (self.is_foreign, self.has_changed_all) = (false, true);
         self.tick_requests.on_restore();
         Ok(())
     }

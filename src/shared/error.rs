@@ -55,6 +55,14 @@ pub enum Loss {
     Ended,
 }
 
+/// Converts the timeout of a claim that may not wait to `None`.
+pub(super) fn in_time<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(Error::TimedOut) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

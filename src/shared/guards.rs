@@ -182,6 +182,10 @@ impl OwnedClaim {
         self.claim.time_left().err()
     }
 
+    pub fn keep_alive(&self) {
+        self.claim.driver.call(|protocol, facts| protocol.keep_alive(self.claim.id, facts));
+    }
+
     /// Ends when the claim is lost or released.
     pub fn lost(&self) -> Operation<()> {
         let ClaimRef { id, driver } = self.claim.clone();

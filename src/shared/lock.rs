@@ -4,11 +4,12 @@ use std::convert::identity;
 use std::fmt;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::attention::wait_for;
-use super::error::{Error, Loss};
+use super::error::{Error, Loss, in_time};
 use super::format::{Action, End, Query, Target, Text};
 use super::guards::{ClaimClient, OwnedClaim};
 use super::listing::Owner;
@@ -68,13 +69,7 @@ impl Lock {
     /// Takes the lock if it is free, and never waits for a release. Like [`acquire`](Lock::acquire),
     /// it waits for the lock delay.
     pub fn try_acquire(&self) -> Operation<Option<LockGuard>> {
-        let guard = self.clone().claim(false);
-        wait_for("try_acquire", &self.name, async move {
-            match guard.await {
-                Err(Error::TimedOut) => Ok(None),
-                result => result.map(Some),
-            }
-        })
+        wait_for("try_acquire", &self.name, self.clone().claim(false).map(in_time))
     }
 
     /// Returns the current owner. It may still wait for the lock delay.
@@ -121,6 +116,13 @@ impl LockGuard {
     /// Returns why the lock is lost, or `None` while it is held. Never blocks.
     pub fn loss(&self) -> Option<Loss> {
         self.0.loss()
+    }
+
+    /// Starts the time of the [watchdog](super::SharedClient::watchdog) again, for this lock alone. From the
+    /// first call on, the `keep_alive` of the client no longer counts for it, so other threads cannot hide
+    /// that its work hangs. Never blocks.
+    pub fn keep_alive(&self) {
+        self.0.keep_alive();
     }
 
     /// Returns the time until the lock is lost, unless the cluster confirms it again or the node

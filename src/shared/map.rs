@@ -6,6 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -13,7 +14,7 @@ use crate::client::{Tracking, WriteKind};
 
 use super::attention::wait_for;
 use super::changes::{Changes, Versioned, WatchedKeys, Watcher};
-use super::error::{Error, Loss};
+use super::error::{Error, Loss, in_time};
 use super::format::{Action, ClaimCondition, Effect, End, HoldMode, Outcome, Query, Target, Text};
 use super::guards::{ClaimClient, ClaimRef, OwnedClaim};
 use super::operation::Operation;
@@ -86,9 +87,28 @@ impl<V> Map<V> {
     /// Lets a key expire after this time from now. It keeps its version, so no watcher is woken. Returns
     /// whether the key exists. A held key still does not expire.
     pub fn renew(&self, key: &str, ttl: Duration) -> Operation<bool> {
-        let expire =
-            Action::Expire { map: self.name.clone(), key: key.into(), ttl_ms: millis(ttl) };
-        self.client.requester.write(&writes::RENEW, Ok(expire), identity)
+        self.expire(&writes::RENEW, key, None, ttl)
+    }
+
+    /// Like [`renew`](Map::renew), if the key has this version. So a former owner of a key cannot prolong
+    /// that of the next one. Returns whether it had the version.
+    pub fn compare_and_renew(&self, key: &str, version: u64, ttl: Duration) -> Operation<bool> {
+        self.expire(&writes::COMPARE_AND_RENEW, key, Some(version), ttl)
+    }
+
+    fn expire(
+        &self,
+        kind: &'static WriteKind,
+        key: &str,
+        expected: Option<u64>,
+        ttl: Duration,
+    ) -> Operation<bool> {
+        let (map, key, ttl_ms) = (self.name.clone(), key.into(), millis(ttl));
+        self.client.requester.write(
+            kind,
+            Ok(Action::Expire { map, key, ttl_ms, expected }),
+            identity,
+        )
     }
 
     pub(super) fn encode(&self, value: &V) -> Result<Text, Error>
@@ -208,13 +228,14 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
 
     /// Like [`hold`](Map::hold), but returns `None` if the key exists.
     pub fn try_hold(&self, key: &str, value: &V) -> Operation<Option<HeldKey>> {
-        let held = self.claim(key, value, HoldMode::IfAbsent);
-        wait_for("try_hold", &self.name, async move {
-            match held.await {
-                Err(Error::TimedOut) => Ok(None),
-                result => result.map(Some),
-            }
-        })
+        wait_for("try_hold", &self.name, self.claim(key, value, HoldMode::IfAbsent).map(in_time))
+    }
+
+    /// Like `try_hold`, but also takes the key if this client has lost it and the cluster still keeps it.
+    pub(super) fn try_resume(&self, key: &str, value: &V) -> Operation<Option<HeldKey>> {
+        let mut map = self.clone();
+        map.client.requester = map.client.requester.within(Some(Duration::ZERO));
+        Operation::lazy(map.claim(key, value, HoldMode::Resume).map(in_time))
     }
 
     fn claim(
@@ -330,6 +351,11 @@ impl HeldKey {
     /// Returns why the key is lost, or `None` while it is held. Never blocks.
     pub fn loss(&self) -> Option<Loss> {
         self.0.loss()
+    }
+
+    /// See [`LockGuard::keep_alive`](super::LockGuard::keep_alive).
+    pub fn keep_alive(&self) {
+        self.0.keep_alive();
     }
 
     /// Waits until the key is lost, like [`LockGuard::lost`](super::LockGuard::lost). Hold it again

@@ -20,7 +20,7 @@ use super::value::{decode_value, encode_value};
 use super::writes;
 
 /// Five attempts outlast an outage of three minutes.
-const DEFAULT_DELAYS_MS: [u64; 5] = [0, 5_000, 30_000, 150_000, 300_000];
+pub(super) const DEFAULT_DELAYS_MS: [u64; 5] = [0, 5_000, 30_000, 150_000, 300_000];
 
 /// A queue of jobs. Each job goes to one worker at a time, until a worker reports that it is
 /// [`done`](Job::done).
@@ -188,7 +188,12 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
             let target = Target::Job { queue: name.clone(), max_attempts, delays_ms };
             let (claim, state) = client.acquire(target).await?;
             match decode_value(&state.job.unwrap_or_default(), || format!("a job in {name:?}")) {
-                Ok(value) => Ok(Job { claim, attempt: state.attempts.saturating_add(1), value }),
+                Ok(value) => Ok(Job {
+                    claim,
+                    id: state.job_id,
+                    attempt: state.attempts.saturating_add(1),
+                    value,
+                }),
                 Err(error) => {
                     drop(claim.fail(&error.to_string(), None));
                     Err(error)
@@ -203,11 +208,18 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
 #[must_use = "the job returns to its queue when it is dropped"]
 pub struct Job<J> {
     pub(super) claim: OwnedClaim,
+    id: Option<u64>,
     attempt: u32,
     value: J,
 }
 
 impl<J> Job<J> {
+    /// Returns the id that its push has returned, which is the same in each attempt. It is `None` only if
+    /// the node still runs Kontiki 0.2.
+    pub fn id(&self) -> Option<u64> {
+        self.id
+    }
+
     /// Returns the fencing token. It is greater than that of every earlier worker with this job.
     pub fn token(&self) -> u64 {
         self.claim.token
@@ -229,6 +241,11 @@ impl<J> Job<J> {
     /// Returns why the job is lost, or `None` while it is held. Never blocks.
     pub fn loss(&self) -> Option<Loss> {
         self.claim.loss()
+    }
+
+    /// See [`LockGuard::keep_alive`](super::LockGuard::keep_alive).
+    pub fn keep_alive(&self) {
+        self.claim.keep_alive();
     }
 
     /// Waits until the job is lost, like [`LockGuard::lost`](super::LockGuard::lost).

@@ -23,6 +23,10 @@ pub(super) const CLEAR: WriteKind = unconditional("clear");
 pub(super) const REMOVE_ALL: WriteKind = unconditional("remove_all");
 pub(super) const RENEW: WriteKind =
     WriteKind { name: "renew", refusal: |it| if_false(it, &"the key does not exist") };
+pub(super) const COMPARE_AND_RENEW: WriteKind = WriteKind {
+    name: "compare_and_renew",
+    refusal: |it| if_false(it, &"the key has another version"),
+};
 pub(super) const COMPARE_AND_SET: WriteKind =
     WriteKind { name: "compare_and_set", refusal: other_version };
 pub(super) const COMPARE_AND_REMOVE: WriteKind =

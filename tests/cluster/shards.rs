@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Instant;
 
 use kontiki::shared::{Error, Loss, Shard, Shards, SharedClient};
 use kontiki::{Remote, block_on};
@@ -159,5 +160,88 @@ fn a_broken_shard_is_wanted_back_and_its_transactions_fail() {
     block_on(shard.wanted_back()).unwrap().unwrap();
     let result = shared.transaction().if_held(&shard).commit().wait();
     assert_eq!(result.err(), Some(Error::Lost(Loss::Broken)));
-    assert!(next().token() > shard.token());
+    assert_eq!(shards.acquire().wait().err(), Some(Error::TimedOut), "the old work still runs");
+    let token = shard.token();
+    drop(shard);
+    assert!(next().token() > token);
+}
+
+#[test]
+fn a_shard_whose_work_fails_pauses_and_stays_with_its_process() {
+    let cluster = builder(1, json!({})).start();
+    let [a, b] = [0, 0].map(|node_index| Process::at(&cluster, node_index));
+    settle(&[&a, &b], &[5, 5]);
+    let (before, others) = (a.tokens(), b.tokens());
+    let bad = a.held.lock().pop().unwrap();
+    let number = bad.number();
+    bad.fail("a bad record");
+    settle(&[&a, &b], &[5, 5]);
+    let (bad, failed_at) = (a.held.lock().pop().unwrap(), Instant::now());
+    assert_eq!(bad.number(), number);
+    assert!(thread::spawn(move || panic!("a bad record in {bad:?}")).join().is_err());
+    settle(&[&a, &b], &[5, 5]);
+    assert!(failed_at.elapsed() >= ms(5_000));
+    let changed = a.tokens().into_iter().filter(|(it, token)| before.get(it) != Some(token));
+    assert_eq!((Vec::from_iter(changed.map(|it| it.0)), b.tokens()), (vec![number], others));
+}
+
+#[test]
+fn a_shard_whose_work_hangs_moves_although_the_others_are_kept_alive() {
+    let cluster = builder(1, json!({})).start();
+    let shared = remote(&cluster).watchdog(ms(2_000));
+    let [a, b] = [shared.clone(), member(&cluster, 0)].map(Process::start);
+    let keep_alive = |except: Option<u32>| {
+        shared.keep_alive();
+        a.held.lock().retain(|it| Some(it.number()) == except || !it.is_wanted_back());
+        b.held.lock().retain(|it| !it.is_wanted_back());
+        a.held.lock().iter().filter(|it| Some(it.number()) != except).for_each(Shard::keep_alive);
+    };
+    until("even shares", || {
+        keep_alive(None);
+        (a.tokens().len(), b.tokens().len()) == (5, 5)
+    });
+    keep_alive(None);
+    let mut kept = a.tokens();
+    let (hanging, _) = kept.pop_first().unwrap();
+    until("the next owner", || {
+        keep_alive(Some(hanging));
+        b.tokens().contains_key(&hanging)
+    });
+    assert_eq!(a.tokens(), kept);
+}
+
+/// The loop of `Process` ends at the first error.
+#[test]
+fn work_that_has_only_waited_for_too_long_continues() {
+    let cluster = builder(1, json!({})).start();
+    let process = Process::start(member(&cluster, 0).watchdog(ms(300)));
+    until("the loss", || process.held.lock().iter().any(|it| it.loss() == Some(Loss::Watchdog)));
+    let newest = process.held.lock().iter().map(Shard::token).max();
+    until("new shards", || {
+        let mut held = process.held.lock();
+        let count = held.iter().filter(|it| Some(it.token()) > newest).count();
+        held.retain(|it| Some(it.token()) > newest);
+        count >= COUNT as usize
+    });
+}
+
+#[test]
+fn after_an_outage_each_process_gets_its_shards_again_but_only_after_their_drop() {
+    let cluster = builder(3, json!({})).start();
+    let (faults, nodes) = (cluster.configs[0].faults(), ["node0", "node1", "node2"]);
+    let clients = [member(&cluster, 0), member(&cluster, 1), remote(&cluster), remote(&cluster)];
+    let all = clients.map(Process::start);
+    let numbers = || all.each_ref().map(|it| Vec::from_iter(it.tokens().into_keys()));
+    settle(&all.each_ref(), &[2, 2, 3, 3]);
+    let before = numbers();
+    nodes.iter().for_each(|name| faults.isolate(name).unwrap());
+    until("the loss of all shards", || numbers().iter().all(Vec::is_empty));
+    let slow = all[2].held.lock().pop().unwrap();
+    all.iter().for_each(|process| process.held.lock().clear());
+    faults.heal();
+    until("the other shards", || numbers().concat().len() >= COUNT as usize - 1);
+    assert!(!numbers().concat().contains(&slow.number()), "two threads work on one shard");
+    drop(slow);
+    settle(&all.each_ref(), &[2, 2, 3, 3]);
+    assert_eq!(numbers(), before);
 }

@@ -48,8 +48,15 @@ pub enum Action {
     Cancel { queue: Text, id: Option<u64> },
     /// Replies with the number of removed keys.
     RemovePrefix { map: Text, prefix: Text },
-    /// Starts a new time to live, without a new version. Replies whether the key exists.
-    Expire { map: Text, key: Text, ttl_ms: u64 },
+    /// Starts a new time to live, without a new version. Replies whether the key exists, and has the
+    /// expected version.
+    Expire {
+        map: Text,
+        key: Text,
+        ttl_ms: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected: Option<u64>,
+    },
 }
 
 /// The subject of a claim.
@@ -148,6 +155,14 @@ impl Action {
     /// Returns a transaction whose only conditions are claims.
     pub fn transaction(claims: Vec<ClaimCondition>, effects: Vec<Effect>) -> Action {
         Action::Transaction { claims, versions: Vec::new(), effects, empty: Vec::new() }
+    }
+
+    /// Returns the feature level that it needs beyond that of its format.
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Action::Expire { expected: Some(_), .. } => super::CONDITIONAL_EXPIRE_LEVEL,
+            _ => 1,
+        }
     }
 
     /// Returns why the action exceeds a limit, whatever the state is.

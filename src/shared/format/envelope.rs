@@ -9,7 +9,7 @@ use crate::client::extension::Internal;
 use crate::shared::legacy::{self, OldFormat};
 use crate::{BoxError, Codec, Request};
 
-use super::{Action, Answer, NAME, Query, Refusal, VERSION};
+use super::{Action, Answer, ClaimState, NAME, Query, Refusal, VERSION};
 
 /// The start of a command. It is JSON, so that `Combined` and every release recognize it.
 const HEADER: &[u8] = br#"{"kontiki.shared":[3]}"#;
@@ -81,7 +81,7 @@ impl EncodedReply {
     ) -> EncodedReply {
         EncodedReply(match old_format {
             Some(format) => legacy::write_reply(result, format),
-            None => to_output(&result),
+            None => to_output(&result, result.as_ref().ok()),
         })
     }
 }
@@ -108,8 +108,15 @@ impl Codec for EncodedReply {
     }
 }
 
-pub fn to_output(value: &impl Serialize) -> Output {
-    let bytes = rmp_serde::to_vec(value);
+/// Encodes a value that contains this answer. A granted job has the names of its fields, because a client
+/// of 0.2.0 skips an unknown name, but refuses a further field without one.
+pub fn to_output(value: &impl Serialize, answer: Option<&Answer>) -> Output {
+    let bytes = match answer {
+        Some(Answer::Claim(Some(ClaimState { job_id: Some(_), .. }))) => {
+            rmp_serde::to_vec_named(value)
+        }
+        _ => rmp_serde::to_vec(value),
+    };
     bytes.map_or_else(|error| Output::Error(error.to_string()), |it| Output::Bytes(it.into()))
 }
 

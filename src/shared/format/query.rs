@@ -84,6 +84,9 @@ pub struct ClaimState {
     pub attempts: u32,
     /// The time that the owner of a lock must wait for the former one.
     pub delay_ms: u64,
+    /// Nodes of 0.2.0 do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job_id: Option<u64>,
 }
 
 /// The reason why another client has ended a claim.

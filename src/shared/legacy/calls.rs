@@ -4,7 +4,9 @@ use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
 use crate::client::Output;
-use crate::shared::format::{Action, Answer, End, Fate, KeptBy, Query, Refusal, Target};
+use crate::shared::format::{
+    Action, Answer, ClaimState, End, Fate, KeptBy, Query, Refusal, Target,
+};
 use crate::shared::format::{NAME, check_version};
 
 use super::OldFormat::{self, One, Two};
@@ -91,6 +93,7 @@ pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
         (One, Answer::Fates(fates)) => json!(fates.first().map(exists)),
         (Two, Answer::Fates(fates)) => fates.iter().map(exists).collect(),
         (One, Answer::Claim(state)) => json!(state.map(|it| (it.ticket, it.token, it.job))),
+        (Two, Answer::Claim(state)) => json!(state.map(|it| ClaimState { job_id: None, ..it })),
         (One, Answer::Page(page)) => {
             let items =
                 Vec::from_iter(page.items.iter().map(|it| (&it.key, it.version, &it.value)));

@@ -68,7 +68,7 @@ impl Past {
             }
             Some(OldFormat::One) => {}
             Some(OldFormat::Two) if level >= FORMAT_2_LEVEL => self.needs_format_2(),
-            None if level >= LEVEL => *self = Past::NONE,
+            None if level >= LEVEL.max(action.feature_level()) => *self = Past::NONE,
             // The node cannot refuse this command if an untyped state machine wraps this one. Older
             // nodes skip it then, so it must change nothing here.
             _ => return refuse("old_level"),

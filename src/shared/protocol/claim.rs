@@ -41,6 +41,8 @@ pub struct LocalClaim {
     pub session: Option<MemberSession>,
     pub cluster_changes: u64,
     pub watchdog: Option<Arc<Watchdog>>,
+    /// The last call of its own `keep_alive`.
+    pub kept_alive_at: Option<Duration>,
     /// The map and the key that it holds.
     pub key: Option<(Text, Text)>,
     /// Whether it needs confirmations. A member that waits needs none.
@@ -112,7 +114,9 @@ impl LocalClaim {
 
     fn watchdog_deadline(&self) -> Duration {
         let watchdog = self.watchdog.as_ref().zip(self.started_at).filter(|_| self.loss.is_none());
-        watchdog.map_or(Duration::MAX, |(watchdog, started_at)| watchdog.deadline(started_at))
+        watchdog.map_or(Duration::MAX, |(watchdog, started_at)| {
+            watchdog.deadline(started_at, self.kept_alive_at)
+        })
     }
 
     pub fn time_left(&mut self, now: Duration) -> Result<Duration, Loss> {

@@ -309,6 +309,7 @@ impl LocalClaims {
             session,
             cluster_changes: facts.cluster_changes,
             watchdog: terms.watchdog.clone(),
+            kept_alive_at: None,
             key: match target {
                 Target::Key { map, key, .. } => Some((map.clone(), key.clone())),
                 _ => None,
@@ -379,6 +380,10 @@ impl LocalClaims {
         outbox: &mut TaskList,
     ) -> Result<Duration, Loss> {
         self.update(id, facts, outbox, |it| it.time_left(facts.now)).unwrap_or(Err(Loss::Ended))
+    }
+
+    pub fn keep_alive(&mut self, id: ClaimId, facts: &Facts, outbox: &mut TaskList) {
+        self.update(id, facts, outbox, |claim| claim.kept_alive_at = Some(facts.now));
     }
 
     /// Returns whether the caller must send the release.

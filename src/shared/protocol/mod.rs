@@ -148,6 +148,11 @@ impl ClaimProtocol {
         self.claims.time_left(id, facts, &mut self.outbox)
     }
 
+    /// Starts the time of the watchdog again, for one claim.
+    pub fn keep_alive(&mut self, id: ClaimId, facts: &Facts) {
+        self.claims.keep_alive(id, facts, &mut self.outbox);
+    }
+
     /// Ends a claim, and returns the command that the caller sends. There is none if a transaction has
     /// removed the job. The caller passes a reply to `on_gone`.
     pub fn release(

@@ -46,7 +46,7 @@ pub struct Standing {
 /// The last sign of life of the program.
 #[derive(Debug)]
 pub struct Watchdog {
-    timeout: Duration,
+    pub timeout: Duration,
     fed_at_us: AtomicU64,
 }
 
@@ -60,9 +60,9 @@ impl Watchdog {
     }
 
     /// Returns the end of a claim. Its start counts as a sign of life, because the program cannot give
-    /// one while it waits.
-    pub(super) fn deadline(&self, started_at: Duration) -> Duration {
+    /// one while it waits. If the claim has its own signs, those of the client do not count.
+    pub(super) fn deadline(&self, started_at: Duration, own: Option<Duration>) -> Duration {
         let fed_at = Duration::from_micros(self.fed_at_us.load(Ordering::Relaxed));
-        fed_at.max(started_at).saturating_add(self.timeout)
+        own.unwrap_or(fed_at).max(started_at).saturating_add(self.timeout)
     }
 }

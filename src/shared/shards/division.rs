@@ -22,6 +22,10 @@ pub struct Record {
     /// The first version of the key, if it has changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
+    /// The random place of a process among those that get a shard more than the others. Processes of
+    /// 0.2.0 have none, and go by age. So all do while one of them takes part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub order: Option<u64>,
 }
 
 pub fn seat_key(process: u64) -> String {
@@ -36,50 +40,75 @@ pub fn shard_key(number: u32) -> String {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Share {
     pub size: usize,
-    /// The free shards in the order in which to ask for them. Each process starts at another one.
-    pub free: Vec<u32>,
+    /// The place of the process, and the number of processes.
+    rank: (usize, usize),
 }
 
 /// A copy of the map. `since` is set in all records.
 #[derive(Default)]
 pub struct Division {
     pub version: u64,
-    records: BTreeMap<String, Record>,
+    seats: BTreeMap<String, Record>,
+    shards: BTreeMap<u32, Record>,
 }
 
 impl Division {
-    pub fn update(&mut self, mut changes: Changes<Record>) {
-        for item in changes.changed.values_mut() {
-            item.value.since.get_or_insert(item.version);
+    pub fn update(&mut self, changes: Changes<Record>) {
+        if changes.is_complete {
+            *self = Division::default();
         }
-        self.version = changes.apply_to(&mut self.records);
+        self.version = changes.version;
+        let removed = changes.removed.into_iter().map(|key| (key, None));
+        let changed = changes.changed.into_iter().map(|(key, item)| {
+            (key, Some(Record { since: item.value.since.or(Some(item.version)), ..item.value }))
+        });
+        for (key, record) in removed.chain(changed) {
+            match (key.strip_prefix(SHARD).and_then(|it| it.parse().ok()), record) {
+                (Some(number), Some(record)) => _ = self.shards.insert(number, record),
+                (Some(number), None) => _ = self.shards.remove(&number),
+                (None, Some(record)) if key.starts_with(SEAT) => _ = self.seats.insert(key, record),
+                (None, _) => _ = self.seats.remove(&key),
+            }
+        }
+    }
+
+    /// Returns the number of processes.
+    pub fn seats(&self) -> usize {
+        self.seats.len()
     }
 
     /// Returns the count of a process that disagrees with this one, and has come before it.
     pub fn earlier_count(&self, count: u32, since: u64) -> Option<u32> {
         let is_earlier = |it: &&Record| it.count != count && it.since < Some(since);
-        self.records.values().find(is_earlier).map(|record| record.count)
+        self.seats.values().chain(self.shards.values()).find(is_earlier).map(|record| record.count)
     }
 
     /// Returns the share of the seat that exists since this version, or `None` if the copy lacks it.
     pub fn share(&self, count: u32, since: u64) -> Option<Share> {
-        let with = |prefix| self.records.iter().filter(move |(key, _)| key.starts_with(prefix));
-        let mut seats = Vec::from_iter(with(SEAT).map(|it| it.1).filter(|it| it.count == count));
-        seats.sort_by_key(|seat| seat.since);
+        let mut seats = Vec::from_iter(self.seats.values().filter(|it| it.count == count));
+        // By age, the same processes would get the remainders of all names.
+        let has_orders = seats.iter().all(|seat| seat.order.is_some());
+        seats.sort_by_key(|seat| (seat.order.filter(|_| has_orders), seat.since));
         let rank = seats.iter().position(|seat| seat.since == Some(since))?;
-        // With two counts, different numbers can stand for the same work.
-        let may_take = with(SHARD).all(|(_, record)| record.count == count);
-        let is_free = |number: &u32| may_take && !self.records.contains_key(&shard_key(*number));
-        let mut free = Vec::from_iter((0..count).filter(is_free));
-        let first = free.len() * rank / seats.len();
-        free.rotate_left(first);
         let limits = Vec::from_iter(seats.iter().map(|seat| seat.limit.unwrap_or(count)));
-        Some(Share { size: share_size(count, &limits, rank), free })
+        Some(Share { size: share_size(count, &limits, rank), rank: (rank, seats.len()) })
+    }
+
+    /// Returns the free shards in the order in which to ask for them. Each process starts at another one.
+    pub fn free(&self, count: u32, share: &Share) -> Vec<u32> {
+        // With two counts, different numbers can stand for the same work.
+        let may_take = self.shards.values().all(|record| record.count == count);
+        let mut free =
+            Vec::from_iter((0..count).filter(|it| may_take && !self.shards.contains_key(it)));
+        let (rank, seats) = share.rank;
+        let first = free.len() * rank / seats;
+        free.rotate_left(first);
+        free
     }
 }
 
-/// Deals the shards to the processes in turn, the oldest one first. So no share grows when a process
-/// joins, and none shrinks when one leaves, which moves the fewest shards.
+/// Deals the shards to the processes in turn. So no share grows when a process joins, and none shrinks when
+/// one leaves, which moves few shards.
 fn share_size(count: u32, limits: &[u32], rank: usize) -> usize {
     let takers = |round| (0..limits.len()).filter(move |taker| limits[*taker] > round);
     (0..count).flat_map(takers).take(count as usize).filter(|taker| *taker == rank).count()
@@ -107,6 +136,19 @@ mod tests {
                 others.remove(leaving);
                 assert!(others.iter().zip(&few).all(|(a, b)| a <= b), "{more:?} and {few:?}");
             }
+        }
+    }
+
+    /// A process of 0.2.0 has no order, and computes its share by age.
+    #[test]
+    fn the_remainder_goes_by_order_unless_an_old_process_takes_part() {
+        for (last_order, expected) in [(Some(1), [0, 0, 1, 1]), (None, [1, 1, 0, 0])] {
+            let mut division = Division::default();
+            for (since, order) in (1..).zip([Some(9), Some(8), Some(2), last_order]) {
+                let record = Record { count: 2, limit: None, since: Some(since), order };
+                division.seats.insert(seat_key(since), record);
+            }
+            assert_eq!([1, 2, 3, 4].map(|since| division.share(2, since).unwrap().size), expected);
         }
     }
 

@@ -1,9 +1,12 @@
 //! The public types `Shards` and `Shard`.
 //!
 //! A shard is the lock `shards:NAME/NUMBER`, which alone excludes a second owner. The map `shards:NAME`
-//! only decides who asks for which lock (`division`). A `participant` makes the calls of one process.
+//! only decides who asks for which lock (`division`). A `participant` follows the share of one process,
+//! and its `holdings` take and return each shard.
 
+mod calls;
 mod division;
+mod holdings;
 mod participant;
 
 use std::fmt;
@@ -14,7 +17,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 
-use self::participant::{Grant, Participation, Recall};
+use self::holdings::{Grant, Recall, Report};
+use self::participant::Participation;
 use super::attention::wait_for;
 use super::error::{Error, Loss};
 use super::format::{Query, Text};
@@ -70,17 +74,23 @@ impl Shards {
     /// called it for two seconds leaves further shards to the others, until it calls again.
     ///
     /// Fails with [`Error::Value`] if an earlier process that still takes part has another count, and with
-    /// [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard. After
-    /// any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
+    /// [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard whose work
+    /// still hangs after its time and that of a request. After any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
     pub fn acquire(&self) -> Operation<Shard> {
         let shards = self.clone();
         wait_for("acquire", &self.name, async move {
             let (grant, timeout) = (pin!(shards.participant.next_grant()), pin!(shards.time_out()));
-            let Grant { number, guard, recall } = match select(grant, timeout).await {
+            let Grant { number, report, guard, recall } = match select(grant, timeout).await {
                 Either::Left((grant, _)) => grant?,
                 Either::Right((result, _)) => return Err(result.err().unwrap_or(Error::TimedOut)),
             };
-            Ok(Shard { number, guard, recall, _participant: Arc::clone(&shards.participant) })
+            Ok(Shard {
+                number,
+                report,
+                guard,
+                recall,
+                _participant: Arc::clone(&shards.participant),
+            })
         })
     }
 
@@ -104,6 +114,7 @@ impl Shards {
 #[must_use = "the shard is handed on when it is dropped"]
 pub struct Shard {
     number: u32,
+    report: Report,
     pub(super) guard: LockGuard,
     recall: Recall,
     _participant: Arc<Participation>,
@@ -153,8 +164,23 @@ impl Shard {
         self.guard.lost()
     }
 
+    /// See [`LockGuard::keep_alive`].
+    pub fn keep_alive(&self) {
+        self.guard.keep_alive();
+    }
+
+    /// Ends the work after an error, without blocking. A panic of the thread that has the shard does the same.
+    ///
+    /// The log names the shard and the reason. The shard stays with this process, and `acquire` returns it
+    /// again after 0, 5, 30, 150 and then always 300 s. So a bad record stops no other shard. After a minute
+    /// of work, these pauses start again.
+    pub fn fail(mut self, reason: impl fmt::Display) {
+        self.report.failure = Some(reason.to_string());
+    }
+
     /// See [`LockGuard::release`].
     pub fn release(self) -> Operation<()> {
+        drop(self.report);
         self.guard.release()
     }
 }

@@ -3,47 +3,37 @@
 //! The driver of the claims runs it, because a share also changes while the program is in no call. The
 //! driver has only a weak reference, so the last handle of the program still ends its node.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::pin::pin;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{AbortHandle, Abortable, BoxFuture, Either, Shared, abortable, select};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use log::Level;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 
-use crate::client::extension::{Process, log};
+use crate::client::extension::Process;
 use crate::shared::changes::Changes;
 use crate::shared::driver::Background;
 use crate::shared::error::{Error, Loss};
 use crate::shared::guards::ClaimClient;
-use crate::shared::lock::{Lock, LockGuard};
 use crate::shared::map::{HeldKey, Map};
 use crate::{RequestError, monotonic_time};
 
 use super::MAX_SHARDS;
-use super::division::{Division, Record, Share, seat_key, shard_key};
+use super::calls::{CallGuard, Calls};
+use super::division::{Division, Record, seat_key};
+use super::holdings::{Grant, Holdings, Setback, warn};
 
 /// Time without a call of `acquire` after which a process counts as busy with the shards that it has.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Time until the next attempt after an outage, after another process has taken a shard first, and after the
 /// program has dropped a shard by itself.
 const RETRY_TIME: Duration = Duration::from_millis(200);
+/// Time after an outage in which a process takes only its former shards, unless the others have returned.
+const RETURN_TIME: Duration = Duration::from_secs(3);
 
-/// Ends when a shard is wanted back.
-pub type Recall = Shared<oneshot::Receiver<()>>;
-
-pub struct Grant {
-    pub number: u32,
-    pub guard: LockGuard,
-    pub recall: Recall,
-}
-
-/// A call of `acquire`. It also gets the error of an outage, which it logs before it waits again.
+/// A call of `acquire`.
 type GrantSender = oneshot::Sender<Result<Grant, Error>>;
 /// The error is that of each further `acquire`.
 type SharedParticipant = Mutex<Result<Participant, Error>>;
@@ -51,15 +41,14 @@ type SharedParticipant = Mutex<Result<Participant, Error>>;
 /// The process takes part until this is dropped.
 pub struct Participation {
     process: Process,
-    name: String,
     state: Arc<SharedParticipant>,
 }
 
 impl Participation {
     pub fn new(client: ClaimClient, name: &str, count: u32) -> Arc<Participation> {
         let (process, name) = (client.requester.handle.process(), format!("shards:{name}"));
-        let state = Arc::new(Participant::new(client, name.clone(), count).into());
-        Arc::new(Participation { process, name, state })
+        let state = Arc::new(Participant::new(client, name, count).into());
+        Arc::new(Participation { process, state })
     }
 
     /// Changes the participant, and lets the driver continue with it.
@@ -74,17 +63,9 @@ impl Participation {
     }
 
     pub async fn next_grant(&self) -> Result<Grant, Error> {
-        loop {
-            let (waiter, grant) = oneshot::channel();
-            self.with(|participant| participant.add_waiter(waiter, &self.state))??;
-            match grant.await.unwrap_or(Err(Error::Lost(Loss::Ended))) {
-                Err(error) if is_temporary(&error) => {
-                    let text = format_args!("waiting for {:?} in an outage: {error}", self.name);
-                    log(Level::Warn, "shared", text);
-                }
-                result => return result,
-            }
-        }
+        let (waiter, grant) = oneshot::channel();
+        self.with(|participant| participant.add_waiter(waiter, &self.state))??;
+        grant.await.unwrap_or(Err(Error::Lost(Loss::Ended)))
     }
 
     /// Ends after this time. The wait for a grant must have started.
@@ -111,52 +92,11 @@ impl Drop for Participation {
     }
 }
 
-/// Returns whether the participant tries again after this error.
-fn is_temporary(error: &Error) -> bool {
-    error.is_outage()
-        || matches!(error, Error::Lost(cause) if !matches!(cause, Loss::Ended | Loss::Watchdog))
-}
-
 /// The end of a call.
 enum Event {
     Changed(Result<Changes<Record>, Error>),
     Seated(Result<Box<HeldKey>, Error>),
     SeatLost,
-    /// `None` if another process has the key of the shard.
-    Claimed(u32, Result<Option<Box<(HeldKey, LockGuard)>>, Error>),
-    KeyLost(u32),
-    LockEnded(u32, Option<Loss>),
-}
-
-/// The pending calls.
-#[derive(Default)]
-struct Calls(FuturesUnordered<Abortable<BoxFuture<'static, Event>>>);
-
-/// Cancels its call on drop.
-struct CallGuard(AbortHandle);
-
-impl Calls {
-    fn start(&self, future: impl Future<Output = Event> + Send + 'static) -> CallGuard {
-        let (future, handle) = abortable(future.boxed());
-        self.0.push(future);
-        CallGuard(handle)
-    }
-}
-
-impl Drop for CallGuard {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// A shard whose lock this process has.
-struct Owned {
-    /// Until the program asks for it.
-    grant: Option<Grant>,
-    /// Its drop recalls the shard.
-    keep: Option<oneshot::Sender<()>>,
-    _key: HeldKey,
-    _losses: [CallGuard; 2],
 }
 
 struct Seat {
@@ -168,17 +108,23 @@ struct Seat {
     call: CallGuard,
 }
 
+/// The wait for the other processes after an outage.
+struct Comeback {
+    /// The number of processes before the outage.
+    seats: usize,
+    /// `None` until this process has its seat again.
+    ends_at: Option<Duration>,
+}
+
 struct Participant {
-    name: String,
     count: u32,
-    /// For the locks. Only they have the watchdog of the client, because a process without a shard has
-    /// no reason to call `keep_alive`.
     client: ClaimClient,
     map: Map<Record>,
-    seat_key: String,
+    /// A random number, which stays the same after an outage.
+    process: u64,
     /// Wakes the driver. `None` before the first `acquire`.
     waker: Option<Waker>,
-    calls: Calls,
+    calls: Calls<Event>,
     waiters: VecDeque<GrantSender>,
     /// Each one is dropped at its time.
     timers: Vec<(Duration, oneshot::Sender<()>)>,
@@ -189,8 +135,9 @@ struct Participant {
     seat: Option<Seat>,
     watch: Option<CallGuard>,
     division: Division,
-    claiming: BTreeMap<u32, CallGuard>,
-    owned: BTreeMap<u32, Owned>,
+    holdings: Holdings,
+    /// Set after the loss of the seat.
+    comeback: Option<Comeback>,
     /// The shards that the copy of the map shows as free, although they are not.
     refused: BTreeSet<u32>,
     /// When `refused` and `is_paused` end.
@@ -213,26 +160,27 @@ impl Participant {
         }
         let process = getrandom::u64()
             .map_err(|error| Error::Limit(format!("cannot get a random number: {error}")))?;
+        let request_time = client.requester.handle.request_time();
         client.requester = client.requester.within(None);
         let mut for_keys = client.clone();
         for_keys.watchdog = None;
+        let map = Map::new(for_keys, name.into());
         Ok(Participant {
-            map: Map::new(for_keys, name.as_str().into()),
-            name,
+            holdings: Holdings::new(client.clone(), map.clone(), count, request_time),
+            map,
             count,
             client,
-            seat_key: seat_key(process),
+            process,
             waker: None,
             timers: Vec::new(),
-            calls: Calls::default(),
+            calls: Calls::new(),
             waiters: VecDeque::new(),
             failure: None,
             asked_at: None,
             seat: None,
             watch: None,
             division: Division::default(),
-            claiming: BTreeMap::new(),
-            owned: BTreeMap::new(),
+            comeback: None,
             refused: BTreeSet::new(),
             retry_at: None,
             is_paused: false,
@@ -271,22 +219,26 @@ impl Participant {
         }
         self.waiters.retain_mut(|waiter| waiter.poll_canceled(context).is_pending());
         self.timers.retain(|(at, timer)| now < *at && !timer.is_canceled());
-        if let Err(error) = self.decide() {
-            self.on_error(error);
-        }
-        let mut next_at = None;
-        while let Poll::Ready(Some(event)) = self.calls.0.poll_next_unpin(context) {
+        self.comeback.take_if(|it| it.ends_at.is_some_and(|at| at <= now));
+        let mut next_at = self.decide(now).unwrap_or_else(|error| {
+            self.on_error(error, now);
+            Some(now)
+        });
+        while let Some(event) = self.calls.next_event(context) {
             next_at = Some(now);
-            if let Ok(Err(error)) = event.map(|event| self.on_event(event)) {
-                self.on_error(error);
-            }
+            self.on_event(event, now).unwrap_or_else(|error| self.on_error(error, now));
+        }
+        while let Some(result) = self.holdings.poll(context, now) {
+            next_at = Some(now);
+            result.unwrap_or_else(|setback| self.on_setback(setback, now));
         }
         let is_busy_at = self.asked_at.filter(|_| self.waiters.is_empty()).map(|at| at + PATIENCE);
+        let returned_at = self.comeback.as_ref().and_then(|it| it.ends_at);
         let timers = self.timers.iter().map(|(at, _)| *at);
-        [next_at, is_busy_at, self.retry_at].into_iter().flatten().chain(timers).min()
+        [next_at, is_busy_at, returned_at, self.retry_at].into_iter().flatten().chain(timers).min()
     }
 
-    fn on_event(&mut self, event: Event) -> Result<(), Error> {
+    fn on_event(&mut self, event: Event, now: Duration) -> Result<(), Error> {
         match event {
             Event::Changed(changes) => {
                 self.watch = None;
@@ -299,74 +251,54 @@ impl Participant {
                 seat.call = self.calls.start(key.lost().map(|_| Event::SeatLost));
                 seat.held = Some((seat.held.map_or(key.token(), |(since, _)| since), *key));
                 self.seat = Some(seat);
+                self.comeback
+                    .iter_mut()
+                    .for_each(|it| _ = it.ends_at.get_or_insert(now + RETURN_TIME));
             }
-            Event::SeatLost => self.seat = None,
-            Event::Claimed(number, claims) => {
-                self.claiming.remove(&number);
-                match claims?.map(|claims| *claims) {
-                    Some((key, guard)) => self.own(number, key, guard),
-                    None => {
-                        self.refused.insert(number);
-                        self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
-                    }
-                }
-            }
-            // Another process can take the key now, and then waits for the lock.
-            Event::KeyLost(number) => self.recall(number),
-            Event::LockEnded(number, loss) => {
-                let was_kept = self.owned.remove(&number).is_some_and(|it| it.keep.is_some());
-                match loss {
-                    // The shard would return to the process that hangs.
-                    Some(Loss::Watchdog) => self.fail(Error::Lost(Loss::Watchdog)),
-                    // Work that fails at once would be a busy loop.
-                    _ if was_kept => self.pause(),
-                    _ => {}
-                }
-            }
+            Event::SeatLost => self.leave_seat(),
         }
         Ok(())
     }
 
-    fn own(&mut self, number: u32, key: HeldKey, guard: LockGuard) {
-        let claim = guard.0.claim.clone();
-        let _losses = [
-            self.calls.start(key.lost().map(move |_| Event::KeyLost(number))),
-            self.calls.start(
-                guard.lost().map(move |_| Event::LockEnded(number, claim.time_left().err())),
-            ),
-        ];
-        let (keep, recall) = oneshot::channel();
-        let grant = Some(Grant { number, guard, recall: recall.shared() });
-        self.owned.insert(number, Owned { grant, keep: Some(keep), _key: key, _losses });
+    fn leave_seat(&mut self) {
+        if self.seat.take().is_some_and(|seat| seat.held.is_some()) {
+            let earlier = self.comeback.as_ref().map_or(0, |it| it.seats);
+            self.comeback =
+                Some(Comeback { seats: earlier.max(self.division.seats()), ends_at: None });
+        }
     }
 
-    fn recall(&mut self, number: u32) {
-        self.owned.entry(number).and_modify(|it| (it.grant, it.keep) = (None, None));
+    fn on_setback(&mut self, setback: Setback, now: Duration) {
+        match setback {
+            Setback::Refused(number) => {
+                self.refused.insert(number);
+                self.retry_at.get_or_insert(now + RETRY_TIME);
+            }
+            // Work that ends at once would be a busy loop.
+            Setback::Dropped => self.pause(now),
+            Setback::Error(error) => self.on_error(error, now),
+        }
     }
 
-    fn pause(&mut self) {
+    fn pause(&mut self, now: Duration) {
         self.is_paused = true;
-        self.retry_at.get_or_insert(monotonic_time() + RETRY_TIME);
+        self.retry_at.get_or_insert(now + RETRY_TIME);
     }
 
-    fn on_error(&mut self, error: Error) {
-        if !error.is_outage() && !matches!(error, Error::Lost(_)) {
+    fn on_error(&mut self, error: Error, now: Duration) {
+        if !error.is_outage() && !matches!(error, Error::Lost(cause) if cause != Loss::Watchdog) {
             return self.fail(error);
         }
-        self.pause();
-        if !self.has_logged_outage
-            && is_temporary(&error)
-            && let Some(waiter) = self.waiters.pop_back()
-        {
-            self.has_logged_outage = waiter.send(Err(error)).is_ok();
+        self.pause(now);
+        if error.is_outage() && !std::mem::replace(&mut self.has_logged_outage, true) {
+            warn(format!("waiting for {:?} in an outage: {error}", self.map.name));
         }
     }
 
     /// Recalls all shards, and takes no further part until an `acquire` after this error.
     fn fail(&mut self, error: Error) {
-        Vec::from_iter(self.owned.keys().copied()).into_iter().for_each(|it| self.recall(it));
-        (self.asked_at, self.seat, self.watch) = (None, None, None);
-        self.claiming.clear();
+        self.holdings.keep_at_most(0, monotonic_time());
+        (self.asked_at, self.seat, self.watch, self.comeback) = (None, None, None, None);
         let has_left = error == Error::Lost(Loss::Ended);
         if has_left || self.waiters.is_empty() && self.failure.is_none() {
             self.failure = Some(error.clone());
@@ -374,24 +306,19 @@ impl Participant {
         self.waiters.drain(..).for_each(|waiter| _ = waiter.send(Err(error.clone())));
     }
 
-    /// Returns the shards that the program has or will get, with the latter at the end.
-    fn kept(&self) -> Vec<u32> {
-        let mut kept = Vec::from_iter(self.owned.iter().filter(|(_, it)| it.keep.is_some()));
-        kept.sort_by_key(|(_, it)| it.grant.is_some());
-        Vec::from_iter(kept.into_iter().map(|it| it.0).chain(self.claiming.keys()).copied())
-    }
-
-    fn decide(&mut self) -> Result<(), Error> {
+    /// Returns when a shard needs the next round.
+    fn decide(&mut self, now: Duration) -> Result<Option<Duration>, Error> {
         if self.asked_at.is_none() {
-            self.claiming.clear();
-            self.owned.retain(|_, it| it.grant.is_none());
+            self.holdings.drop_unused();
         }
-        let limit = self.asked_at.is_none().then(|| self.kept().len() as u32);
+        // A share with room would leave a stuck shard without an owner.
+        let takes_more = self.asked_at.is_some() && !self.holdings.is_stuck();
+        let limit = (!takes_more).then(|| self.holdings.kept() as u32);
         if limit == Some(0) {
-            (self.seat, self.watch) = (None, None);
-            return Ok(());
-        }
-        if !self.is_paused {
+            self.leave_seat();
+            self.watch = None;
+            self.comeback.take_if(|_| self.asked_at.is_none());
+        } else if !self.is_paused {
             self.keep_seat(limit);
         }
         if let Some(&(since, _)) = self.seat.as_ref().and_then(|seat| seat.held.as_ref()) {
@@ -399,21 +326,30 @@ impl Participant {
                 return Err(Error::Value(format!(
                     "this process divides {:?} into {} shards, but an earlier one divides it into \
                      {other}; to change the count, stop all processes, and let the leases of killed ones end",
-                    self.name, self.count
+                    self.map.name, self.count
                 )));
             }
-            self.division.share(self.count, since).into_iter().for_each(|it| self.follow(it));
+            self.follow_share(since, takes_more, now);
         }
-        self.hand_out();
-        Ok(())
+        while !self.waiters.is_empty()
+            && let Some(grant) = self.holdings.grant(now)
+        {
+            let _ = self.waiters.pop_front().expect("a waiter").send(Ok(grant));
+        }
+        self.holdings.on_time(!self.is_paused, now)
     }
 
     /// Holds the seat with this limit, and watches the map.
     fn keep_seat(&mut self, limit: Option<u32>) {
         if self.seat.as_ref().is_none_or(|seat| seat.limit != limit) {
             let held = self.seat.take().and_then(|seat| seat.held);
-            let record = Record { count: self.count, limit, since: held.as_ref().map(|it| it.0) };
-            let (map, key) = (self.map.clone(), self.seat_key.clone());
+            let record = Record {
+                count: self.count,
+                limit,
+                since: held.as_ref().map(|it| it.0),
+                order: Some(self.process),
+            };
+            let (map, key) = (self.map.clone(), seat_key(self.process));
             let call = self
                 .calls
                 .start(async move { Event::Seated(map.hold(&key, &record).await.map(Box::new)) });
@@ -425,53 +361,21 @@ impl Participant {
         }
     }
 
-    fn follow(&mut self, share: Share) {
-        let kept = self.kept();
-        for number in kept.iter().skip(share.size) {
-            self.claiming.remove(number);
-            self.recall(*number);
-        }
-        if self.is_paused || self.waiters.is_empty() {
+    /// Recalls the shards beyond the share of the seat with this first version, or asks for further ones.
+    fn follow_share(&mut self, since: u64, takes_more: bool, now: Duration) {
+        let Some(share) = self.division.share(self.count, since) else { return };
+        self.holdings.keep_at_most(share.size, now);
+        let missing = share.size.saturating_sub(self.holdings.kept());
+        if missing == 0 || !takes_more || self.is_paused || self.waiters.is_empty() {
             return;
         }
-        let is_new = |it: &u32| {
-            !(self.owned.contains_key(it)
-                || self.claiming.contains_key(it)
-                || self.refused.contains(it))
-        };
-        let missing = share.size.saturating_sub(kept.len());
-        // The calls run at the same time, so that their lock delays overlap.
-        for number in Vec::from_iter(share.free.into_iter().filter(is_new).take(missing)) {
-            let lock = Lock::new(self.client.clone(), format!("{}/{number}", self.name).into());
-            let claims = claim(self.map.clone(), lock, number, self.count);
-            let call = self.calls.start(claims.map(move |claims| Event::Claimed(number, claims)));
-            self.claiming.insert(number, call);
-        }
-    }
-
-    fn hand_out(&mut self) {
-        let mut grants = self.owned.values_mut().filter_map(|it| it.grant.take());
-        while !self.waiters.is_empty()
-            && let Some(grant) = grants.next()
-        {
-            if let Some(waiter) = self.waiters.pop_front() {
-                let _ = waiter.send(Ok(grant));
-            }
-        }
-    }
-}
-
-/// Takes the key of a shard if it is free, and waits for its lock as long as it has the key.
-async fn claim(
-    map: Map<Record>,
-    lock: Lock,
-    number: u32,
-    count: u32,
-) -> Result<Option<Box<(HeldKey, LockGuard)>>, Error> {
-    let record = Record { count, limit: None, since: None };
-    let Some(key) = map.try_hold(&shard_key(number), &record).await? else { return Ok(None) };
-    match select(pin!(lock.acquire()), key.lost()).await {
-        Either::Left((guard, _)) => Ok(Some(Box::new((key, guard?)))),
-        Either::Right(_) => Ok(None),
+        let awaits_others =
+            self.comeback.as_ref().is_some_and(|it| self.division.seats() < it.seats);
+        let former = BTreeSet::from_iter(self.holdings.former());
+        let free = self.division.free(self.count, &share).into_iter();
+        let others = free.filter(|it| !awaits_others && !former.contains(it));
+        let is_new = |it: &u32| self.holdings.may_ask_for(*it) && !self.refused.contains(it);
+        let wanted = former.iter().copied().chain(others).filter(is_new).take(missing);
+        Vec::from_iter(wanted).into_iter().for_each(|number| self.holdings.reserve(number));
     }
 }

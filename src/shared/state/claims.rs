@@ -76,6 +76,8 @@ pub(super) struct Claimants {
     pub waiting: BTreeMap<u64, ClaimId>,
     /// By token.
     pub granted: BTreeMap<u64, ClaimId>,
+    /// The granted claims of a queue, by the ids of their jobs.
+    pub by_job: BTreeMap<u64, ClaimId>,
 }
 
 pub(super) fn topic(id: ClaimId) -> Topic {
@@ -143,7 +145,11 @@ impl Claims {
     }
 
     pub fn of_resource(&self, resource: &Resource) -> &Claimants {
-        static NONE: Claimants = Claimants { waiting: BTreeMap::new(), granted: BTreeMap::new() };
+        static NONE: Claimants = Claimants {
+            waiting: BTreeMap::new(),
+            granted: BTreeMap::new(),
+            by_job: BTreeMap::new(),
+        };
         self.by_resource.get(resource).unwrap_or(&NONE)
     }
 
@@ -154,6 +160,16 @@ impl Claims {
 
     pub fn holder_of_key(&self, map_and_key: &(Text, Text)) -> Option<ClaimId> {
         self.by_key.get(map_and_key).copied()
+    }
+
+    /// Returns the held keys of a map that start with a text, in order.
+    pub fn held_keys<'a>(
+        &'a self,
+        map: &'a Text,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Text> {
+        let keys = self.by_key.range((map.clone(), prefix.into())..).map(|(it, _)| it);
+        keys.take_while(move |(name, key)| name == map && key.starts_with(prefix)).map(|it| &it.1)
     }
 
     pub fn lease_ms(&self, id: ClaimId) -> Option<u64> {
@@ -179,6 +195,7 @@ impl Claims {
             Some(token) => claimants.granted.insert(token, id),
             None => claimants.waiting.insert(claim.ticket, id),
         };
+        claimants.by_job.extend(claim.job.as_ref().map(|job| (job.id(), id)));
         self.by_key.extend(claim.key.clone().map(|key| ((claim.name.clone(), key), id)));
         self.leases.set(&id, lease);
         self.minimums.set(&id, minimum);
@@ -191,6 +208,7 @@ impl Claims {
         let claimants = self.by_resource.get_mut(resource).expect("a resource with a waiter");
         let (_, id) = claimants.waiting.pop_first().expect("a waiter");
         let (claim, token) = (self.by_id.get_mut(&id).expect("its claim"), journal.next_number());
+        claimants.by_job.extend(job.as_ref().map(|job| (job.id(), id)));
         (claim.token, claim.job) = (Some(token), job);
         claimants.granted.insert(token, id);
         journal.changes.push(topic(id));
@@ -232,6 +250,7 @@ impl Claims {
             Some(token) => claimants.granted.remove(&token),
             None => claimants.waiting.remove(&claim.ticket),
         };
+        claim.job.iter().for_each(|job| _ = claimants.by_job.remove(&job.id()));
         if claimants.granted.is_empty() && claimants.waiting.is_empty() {
             self.by_resource.remove(&resource);
         }

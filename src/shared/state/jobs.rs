@@ -7,7 +7,7 @@ use crate::shared::format::{ClaimId, End, Fate, Job, Revocation, Text};
 use crate::shared::legacy;
 use crate::shared::listing::{JobState, ListedJob, Structure, StructureKind};
 
-use super::claims::Claim;
+use super::claims::{Claim, Claimants};
 use super::journal::page_of;
 use super::room::Use;
 use super::{Shared, queues};
@@ -60,19 +60,17 @@ impl Shared {
         self.release(id, End::NotDone)
     }
 
-    fn running_jobs(&self, queue: &Text) -> impl Iterator<Item = (ClaimId, &Claim, &Job)> {
-        let granted = &self.claims.of_resource(&(StructureKind::Queue, queue.clone())).granted;
-        granted.values().filter_map(|id| {
-            let claim = self.claims.get(*id)?;
-            Some((*id, claim, claim.job.as_ref()?))
-        })
+    fn claimants_of(&self, queue: &Text) -> &Claimants {
+        self.claims.of_resource(&(StructureKind::Queue, queue.clone()))
     }
 
     /// Removes the job with this id, or all jobs. Returns their number.
     pub(super) fn cancel_jobs(&mut self, queue: &Text, id: Option<u64>) -> usize {
-        let running =
-            self.running_jobs(queue).filter(|(.., job)| id.is_none_or(|it| it == job.id()));
-        let running = Vec::from_iter(running.map(|(claim, ..)| claim));
+        let Claimants { granted, by_job, .. } = self.claimants_of(queue);
+        let running = match id {
+            Some(id) => Vec::from_iter(by_job.get(&id).copied()),
+            None => Vec::from_iter(granted.values().copied()),
+        };
         let stored = match id {
             Some(id) => usize::from(self.queues.cancel(queue, id, &mut self.journal)),
             None => self.queues.clear(queue, &mut self.journal),
@@ -94,8 +92,9 @@ impl Shared {
                 delayed.take(MAX_PAGE_JOBS).map(|(_, job)| (job, None)).collect()
             }
             JobState::Running => {
-                let running = self.running_jobs(name).filter(|(.., job)| job.id() > after);
-                running.map(|(_, claim, job)| (job, claim.label.as_ref())).collect()
+                let ids = self.claimants_of(name).by_job.range(after.saturating_add(1)..);
+                let claims = ids.take(MAX_PAGE_JOBS).filter_map(|(_, id)| self.claims.get(*id));
+                claims.filter_map(|it| Some((it.job.as_ref()?, it.label.as_ref()))).collect()
             }
         };
         jobs.sort_unstable_by_key(|(job, _)| job.id());
@@ -123,7 +122,7 @@ impl Shared {
             |name| self.next_name(kind, std::ops::Bound::Excluded(name)),
         ));
         names.sort_by_cached_key(|name| {
-            let running = self.claims.of_resource(&(kind, (*name).clone())).granted.len();
+            let running = self.claimants_of(name).granted.len();
             std::cmp::Reverse(self.queues.get(name).len() + running)
         });
         names.into_iter().take(limit).map(|name| self.describe(kind, name)).collect()

@@ -5,7 +5,9 @@
 //! the horizon, or than its cluster, receives the whole map.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::thread;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,10 +15,10 @@ use crate::Topic;
 use crate::shared::format::{Change, Page, Text};
 
 use super::journal::{EMPTY_REVISION, Journal, Large, PAGE_BYTES, cost};
-use super::timers::{Timer, Timers};
+use super::timers::{Timer, Timers, take_range};
 
 /// Maximum number of tombstones in all maps. Part of the format.
-const MAX_TOMBSTONES: usize = 10_000;
+pub(super) const MAX_TOMBSTONES: usize = 10_000;
 /// A prefix with more keys is read in the order of the versions, so that no page sorts all of them.
 const MAX_SORTED: usize = 4096;
 /// After this number of changes to other keys, the watcher of a prefix gets an empty page. Otherwise,
@@ -106,8 +108,13 @@ impl Maps {
         self.len
     }
 
-    pub fn bytes_of(&self, map: &str) -> usize {
-        self.by_name.get(map).map_or(0, |state| state.bytes)
+    /// Returns the cost of the keys with a prefix.
+    pub fn bytes_of(&self, map: &str, prefix: &str) -> usize {
+        let cost = |(key, item): (&Text, &Item)| cost_of(map, key, item.value.as_ref());
+        self.by_name.get(map).map_or(0, |state| match prefix {
+            "" => state.bytes,
+            _ => state.with_prefix(prefix).map(cost).sum(),
+        })
     }
 
     /// Returns the keys with a prefix, and their versions.
@@ -180,6 +187,38 @@ impl Maps {
             .by_version
             .insert(version, Change { key: key.clone(), version, value: value.clone() });
         state.items.insert(key, Item { version, value });
+    }
+
+    /// Removes the first keys with a prefix, without tombstones. At least one further key must have this
+    /// prefix. Another thread frees their memory, because a million keys would block the node.
+    pub fn detach(&mut self, map: &Text, prefix: &str, count: usize, journal: &mut Journal) {
+        let end = self.keys(map, prefix).nth(count).expect("a further key").0.clone();
+        let state = self.by_name.get_mut(map).expect("a map with keys");
+        let removed = take_range(&mut state.items, prefix, &*end);
+        let mut bytes = 0;
+        for (key, item) in &removed {
+            bytes += cost_of(map, key, item.value.as_ref());
+            if item.value.is_none() {
+                state.items.insert(key.clone(), item.clone());
+            }
+        }
+        let mut versions = BTreeMap::new();
+        if count < state.items.len() {
+            let live = removed.values().filter(|item| item.value.is_some());
+            live.for_each(|item| _ = state.by_version.remove(&item.version));
+        } else {
+            let change = |(key, Item { version, value }): (&Text, &Item)| {
+                (*version, Change { key: key.clone(), version: *version, value: value.clone() })
+            };
+            versions = replace(&mut state.by_version, state.items.iter().map(change).collect());
+        }
+        (state.len, journal.bytes) = (state.len - count, journal.bytes - bytes);
+        self.large.resize(map, &mut state.bytes, 0, bytes);
+        journal.changes.push(Topic::ALL);
+        let timers = self.timers.take_range(&(map.clone(), prefix.into()), &(map.clone(), end));
+        // Without a thread, the closure is dropped here.
+        let free = move || drop((removed, versions, timers));
+        let _ = thread::Builder::new().name("kontiki-free".to_string()).spawn(free);
     }
 
     fn drop_oldest_tombstone(&mut self) {

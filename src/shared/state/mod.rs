@@ -200,8 +200,9 @@ impl Shared {
             Action::RemovePrefix { map, prefix } => {
                 Answer::Number(self.remove_prefix(&map, &prefix))
             }
-            Action::Expire { map, key, ttl_ms } => {
-                let exists = self.maps.get(&map, &key).is_some();
+            Action::Expire { map, key, ttl_ms, expected } => {
+                let version = self.maps.get(&map, &key).map(|(version, _)| version);
+                let exists = version.is_some_and(|it| expected.unwrap_or(it) == it);
                 if exists && self.use_of_key(&map, &key) == Use::Data {
                     self.maps.timers.set(&(map, key), Some(Timer::new(ttl_ms)));
                 }
@@ -223,9 +224,32 @@ impl Shared {
 
     /// Returns the number of removed keys.
     fn remove_prefix(&mut self, map: &Text, prefix: &str) -> u64 {
+        let count = self.maps.count(map, prefix);
+        // The last keys displace all older tombstones, so the others need none.
+        self.detach_keys(map, prefix, count.saturating_sub(maps::MAX_TOMBSTONES + 1));
         let keys = Vec::from_iter(self.maps.keys(map, prefix).map(|(key, _)| key.clone()));
         keys.iter().for_each(|key| _ = self.write((map.clone(), key.clone()), None, None));
-        keys.len() as u64
+        count as u64
+    }
+
+    /// Removes the first keys with a prefix together. It uses the same numbers as their single removals,
+    /// which the nodes of earlier releases perform.
+    fn detach_keys(&mut self, map: &Text, prefix: &str, count: usize) {
+        if count == 0 {
+            return;
+        }
+        let mut keys = self.maps.keys(map, prefix).map(|(key, _)| key).enumerate().take(count);
+        let position_of = |held: &Text| Some((keys.find(|(_, key)| *key == held)?.0, held.clone()));
+        let held = Vec::from_iter(self.claims.held_keys(map, prefix).map_while(position_of));
+        drop(keys);
+        let mut removed = 0;
+        for (position, key) in held {
+            self.journal.revision += (position - removed) as u64;
+            self.remove_holder(&(map.clone(), key), Revocation::Removed);
+            removed = position;
+        }
+        self.journal.revision += (count - removed) as u64;
+        self.maps.detach(map, prefix, count, &mut self.journal);
     }
 
     fn remove_holder(&mut self, key: &(Text, Text), cause: Revocation) {
@@ -431,6 +455,10 @@ impl Replicated for Shared {
         Ok(EncodedReply::new(result, old_format))
     }
 
+    fn feature_level_of(command: &Command) -> u32 {
+        command.action.feature_level()
+    }
+
     fn on_query(&self, query: &Value) -> Result<Value, BoxError> {
         Ok(json!(self.read_json(query, true)?.ok().as_slice()))
     }
@@ -449,7 +477,7 @@ impl Replicated for Shared {
             Some(format) => Output::Json(
                 answer.into_iter().map(|it| legacy::write_answer(it, format)).collect(),
             ),
-            None => format::to_output(&answer.as_slice()),
+            None => format::to_output(&answer.as_slice(), answer.as_ref()),
         }))
     }
 

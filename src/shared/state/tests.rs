@@ -533,7 +533,7 @@ fn step(
             Action::Cancel { queue: name, id: job.map(|it| it.job.id()) }
         }
         22 => Action::RemovePrefix { map: name, prefix: if b > 1 { key } else { "".into() } },
-        23 => Action::Expire { map: name, key, ttl_ms: b * 9 },
+        23 => Action::Expire { map: name, key, ttl_ms: b * 9, expected: None },
         _ => {
             let claims = Vec::from_iter((b > 1).then_some(ClaimCondition { id, is_done: true }));
             let effects = vec![
@@ -569,4 +569,55 @@ proptest! {
             prop_assert_eq!(state.next_tick(), copy.next_tick());
         }
     }
+}
+
+/// Nodes of earlier releases remove each key by itself, and compare their states with this one.
+#[test]
+fn a_large_removal_has_the_same_result_as_single_ones() {
+    for (prefix, others) in [("", 0), ("a/", 50), ("a/", 15_000)] {
+        let mut state = Shared::default();
+        let keys = (0..12_000).map(|it| format!("a/{}", it * 7919 % 12_000));
+        for (number, key) in keys.chain((0..others).map(|it| format!("b/{it}"))).enumerate() {
+            write(&mut state, &key, Some("1".into()), (number % 3 == 0).then_some(500)).unwrap();
+        }
+        for (number, key) in ["a/0", "a/1001", "a/9999"].into_iter().enumerate() {
+            let (map, value, mode) = ("m".into(), "2".into(), HoldMode::Replace);
+            let target = Target::Key { map, key: key.into(), value, mode };
+            let hold = Action::Claim { id: (0, number as u64), target, holder: LEASE, label: None };
+            run(&mut state, hold).unwrap();
+        }
+        ["a/100", "a/9000"].iter().for_each(|key| _ = write(&mut state, key, None, None));
+        let mut expected = state.clone();
+        for key in Vec::from_iter(state.maps.keys("m", prefix).map(|(key, _)| key.clone())) {
+            write(&mut expected, &key, None, None).unwrap();
+        }
+        let removal = Action::RemovePrefix { map: "m".into(), prefix: prefix.into() };
+        assert_eq!(run(&mut state, removal), Ok(json!(11_998)));
+        assert!(state.journal.changes.contains(&Topic::ALL), "a watch of one key would sleep");
+        for ms in [0, 1, 1_000] {
+            assert!(state.save() == expected.save(), "{prefix:?} beside {others} keys");
+            let page = |it: &Shared| it.maps.changes(("m", ALL), (0, 0), it.journal.revision);
+            assert!(page(&state) == page(&expected) && state.bytes() == expected.bytes());
+            [&mut state, &mut expected].into_iter().for_each(|it| tick(it, ms));
+        }
+    }
+}
+
+#[test]
+fn a_client_of_the_last_release_reads_the_grant_of_a_job() {
+    #[derive(serde::Deserialize)]
+    #[allow(dead_code)]
+    struct Released {
+        ticket: u64,
+        token: Option<u64>,
+        job: Option<String>,
+        attempts: u32,
+        delay_ms: u64,
+    }
+    let mut state = Shared::default();
+    run(&mut state, Action::Push { queue: "a".into(), job: "7".into() }).unwrap();
+    claim(&mut state, 1, false, LEASE).unwrap();
+    let reply = EncodedReply::new(Ok(Answer::Claim(state.claim_state((0, 1)))), None);
+    let grant: Option<Released> = format::parse_reply(&reply.0).unwrap().unwrap();
+    assert_eq!(grant.unwrap().job.as_deref(), Some("7"));
 }

@@ -2,6 +2,7 @@
 //!
 //! A period begins with the next tick, because the last one may have been long ago.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -69,6 +70,18 @@ impl<K: Ord + Clone> Timers<K> {
         }
     }
 
+    /// Removes the timers from one key up to another one. Returns their memory, which is slow to free.
+    pub fn take_range(&mut self, from: &K, end: &K) -> Timers<K> {
+        let by_key = take_range(&mut self.by_key, from, end);
+        let end_of = |(key, timer): (&K, &Timer)| (timer.end_ms, key.clone());
+        if by_key.len() < self.by_key.len() {
+            by_key.iter().for_each(|it| _ = self.by_end.remove(&end_of(it)));
+            return Timers { by_key, by_end: BTreeSet::new() };
+        }
+        let rest = self.by_key.iter().map(end_of).collect();
+        Timers { by_key, by_end: std::mem::replace(&mut self.by_end, rest) }
+    }
+
     /// Returns the cluster time at which a tick begins or ends a period.
     pub fn next_tick_ms(&self) -> Option<u64> {
         self.by_end.first().map(|(end_ms, _)| end_ms.unwrap_or(0))
@@ -89,4 +102,15 @@ impl<K: Ord + Clone> Timers<K> {
         }
         ended
     }
+}
+
+/// Moves the items from one key up to another one into their own map, without visiting each of them.
+pub(super) fn take_range<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V>(
+    map: &mut BTreeMap<K, V>,
+    from: &Q,
+    end: &Q,
+) -> BTreeMap<K, V> {
+    let mut taken = map.split_off(from);
+    map.append(&mut taken.split_off(end));
+    taken
 }

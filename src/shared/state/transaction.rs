@@ -55,6 +55,8 @@ impl Shared {
         purpose: Use,
     ) -> Result<(), Refusal> {
         let (mut values, mut sums, mut added) = (BTreeMap::new(), BTreeMap::new(), 0);
+        // The removed prefixes, none of which contains another one.
+        let mut cleared = Vec::new();
         for effect in effects {
             match effect {
                 Effect::Put { map, key, value, .. } => _ = values.insert((map, key), Some(value)),
@@ -63,7 +65,10 @@ impl Shared {
                     values.retain(|it: &(&Text, &Text), _| {
                         it.0 != map || !it.1.starts_with(&**prefix)
                     });
-                    values.extend(self.maps.keys(map, prefix).map(|(key, _)| ((map, key), None)));
+                    if !is_cleared(&cleared, map, prefix) {
+                        cleared.retain(|(name, other)| !is_cleared(&[(map, prefix)], name, other));
+                        cleared.push((map, prefix));
+                    }
                 }
                 Effect::Add { counter, amount } => {
                     let sum = sums.entry(counter).or_insert_with(|| self.counters.get(counter));
@@ -75,8 +80,10 @@ impl Shared {
         }
         for ((map, key), value) in values {
             added += maps::cost_of(map, key, value);
-            removed += maps::cost_of(map, key, self.maps.get(map, key).map(|(_, old)| old));
+            let old = self.maps.get(map, key).filter(|_| !is_cleared(&cleared, map, key));
+            removed += maps::cost_of(map, key, old.map(|(_, old)| old));
         }
+        removed += cleared.iter().map(|(map, it)| self.maps.bytes_of(map, it)).sum::<usize>();
         for (counter, sum) in sums {
             added += counters::cost_of(counter, sum);
             removed += counters::cost_of(counter, self.counters.get(counter));
@@ -124,4 +131,9 @@ impl Shared {
         jobs.retain(|_| self.past.is_over());
         Outcome::Committed { versions, sums, jobs }
     }
+}
+
+/// Returns whether a key starts with one of these prefixes, each of which has its map.
+fn is_cleared(prefixes: &[(&Text, &Text)], map: &Text, key: &str) -> bool {
+    prefixes.iter().any(|(name, prefix)| *name == map && key.starts_with(&***prefix))
 }
