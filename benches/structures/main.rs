@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   --rounds N       number of rounds (default: 3)
-//!   --only GROUP     `keys`, `jobs`, `member`, `remote` or `list` (default: all groups)
+//!   --only GROUP     `keys`, `removal`, `jobs`, `shards`, `member`, `remote` or `list` (default: all groups)
 //!   --no-snapshots   the nodes never compact their logs, which shows the share of the snapshots
 //!   --size N         runs once in this process with this size, and prints raw figures
 //! ```
@@ -46,9 +46,11 @@ type Group = fn(&Cluster, usize) -> Result;
 
 const COLUMNS: [&str; 5] = ["time ms", "CPU ms", "allocated MB", "kept MB", "log MB"];
 /// The name, the size N and the function of each group.
-const GROUPS: [(&str, usize, Group); 5] = [
+const GROUPS: [(&str, usize, Group); 7] = [
     ("keys", 30_000, keys),
+    ("removal", 100_000, removal),
     ("jobs", 5_000, jobs),
+    ("shards", 100, shards),
     // The release of many more keys at once can take longer than the 0.8 s of a member's guards.
     ("member", 2_000, held_at_member),
     ("remote", 2_000, held_at_remote),
@@ -201,6 +203,22 @@ fn keys(cluster: &Cluster, n: usize) -> Result {
     cluster.snapshot("keys")
 }
 
+fn removal(cluster: &Cluster, n: usize) -> Result {
+    let map = cluster.shared.map::<usize>("map");
+    let fill = || run_all((0..n).map(|it| map.put(&key(it), &it)));
+    let remove = |prefix, count| expect("keys", map.prefix(prefix).remove_all().wait()?, count);
+    fill()?;
+    measure("remove_all of the map", || remove("", n))?;
+    fill()?;
+    measure("remove_all of half of it", || remove("0/", n / 2))
+}
+
+fn shards(cluster: &Cluster, n: usize) -> Result {
+    let shards = cluster.shared.shards("shards", n.try_into()?);
+    let acquire = || (0..n).map(|_| Ok(shards.acquire().wait()?)).collect::<Result<Vec<_>>>();
+    measure("acquire all", acquire).map(drop)
+}
+
 fn jobs(cluster: &Cluster, n: usize) -> Result {
     let shared = &cluster.shared;
     let (queue, results) = (shared.queue::<usize>("queue"), shared.map::<usize>("results"));
@@ -228,6 +246,13 @@ fn jobs(cluster: &Cluster, n: usize) -> Result {
         Ok(shared.flush().wait()?)
     })?;
     measure("set_aside", || expect("jobs", queue.set_aside().wait()?.len(), n))?;
+    push()?;
+    let running: Vec<_> = pipeline((0..n / 5).map(|_| queue.take()))?;
+    measure("cancel 1,000 of N / 5 running jobs", || {
+        run_all(running.iter().take(1_000).filter_map(|job| Some(queue.cancel(job.id()?))))
+    })?;
+    drop(running);
+    queue.clear().wait()?;
     measure("push_after, for an hour", || {
         run_all((0..n).map(|it| queue.push_after(Duration::from_secs(3_600), &it)))
     })?;
@@ -344,8 +369,8 @@ fn main() -> Result {
     }
     let mut groups = GROUPS.to_vec();
     groups.retain(|(name, ..)| only.as_ref().is_none_or(|only| only == name));
-    if rounds == 0 || groups.is_empty() || size.is_some_and(|size| size % WINDOW != 0) {
-        let rule = "--rounds must be at least 1, --only a group, and --size a multiple of 1000";
+    if rounds == 0 || groups.is_empty() || size.is_some_and(|size| size > WINDOW && size % WINDOW != 0) {
+        let rule = "--rounds must be at least 1, --only a group, and --size at most 1000 or a multiple of it";
         return Err(rule.into());
     }
     groups.into_iter().try_for_each(|(name, n, run)| match size {

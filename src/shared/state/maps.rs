@@ -5,7 +5,7 @@
 //! the horizon, or than its cluster, receives the whole map.
 
 use std::collections::BTreeMap;
-use std::mem::replace;
+use std::collections::btree_map::Range;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::thread;
 
@@ -103,6 +103,14 @@ pub(super) fn cost_in_page(change: &Change) -> usize {
     cost(&[&change.key, change.value.as_deref().unwrap_or_default()])
 }
 
+/// Returns the lowest text above all that have this prefix, if there is one.
+fn text_after(prefix: &str) -> Option<String> {
+    let mut text = prefix.trim_end_matches(char::MAX).to_string();
+    let next = (text.pop()?..=char::MAX).nth(1)?;
+    text.push(next);
+    Some(text)
+}
+
 impl Maps {
     pub fn len(&self) -> usize {
         self.len
@@ -195,29 +203,25 @@ impl Maps {
         let end = self.keys(map, prefix).nth(count).expect("a further key").0.clone();
         let state = self.by_name.get_mut(map).expect("a map with keys");
         let removed = take_range(&mut state.items, prefix, &*end);
-        let mut bytes = 0;
+        let (mut bytes, mut versions) = (0, Vec::with_capacity(count));
         for (key, item) in &removed {
             bytes += cost_of(map, key, item.value.as_ref());
-            if item.value.is_none() {
-                state.items.insert(key.clone(), item.clone());
+            match item.value {
+                Some(_) => versions.push(item.version),
+                None => _ = state.items.insert(key.clone(), item.clone()),
             }
         }
-        let mut versions = BTreeMap::new();
-        if count < state.items.len() {
-            let live = removed.values().filter(|item| item.value.is_some());
-            live.for_each(|item| _ = state.by_version.remove(&item.version));
-        } else {
-            let change = |(key, Item { version, value }): (&Text, &Item)| {
-                (*version, Change { key: key.clone(), version: *version, value: value.clone() })
-            };
-            versions = replace(&mut state.by_version, state.items.iter().map(change).collect());
-        }
+        // This reads no key, because each one would be a cache miss.
+        versions.sort_unstable();
+        let mut versions = versions.into_iter().peekable();
+        let is_removed = |version: &u64, _: &mut _| versions.next_if_eq(version).is_some();
+        let changes = Vec::from_iter(state.by_version.extract_if(.., is_removed));
         (state.len, journal.bytes) = (state.len - count, journal.bytes - bytes);
         self.large.resize(map, &mut state.bytes, 0, bytes);
         journal.changes.push(Topic::ALL);
         let timers = self.timers.take_range(&(map.clone(), prefix.into()), &(map.clone(), end));
         // Without a thread, the closure is dropped here.
-        let free = move || drop((removed, versions, timers));
+        let free = move || drop((removed, changes, timers));
         let _ = thread::Builder::new().name("kontiki-free".to_string()).spawn(free);
     }
 
@@ -325,12 +329,9 @@ impl Maps {
 }
 
 impl MapState {
-    fn with_prefix<'a>(
-        &'a self,
-        prefix: &'a str,
-    ) -> impl Iterator<Item = (&'a Text, &'a Item)> + Clone {
-        let items = self.items.range::<str, _>((Included(prefix), Unbounded));
-        items.take_while(move |(key, _)| key.starts_with(prefix))
+    fn with_prefix(&self, prefix: &str) -> Range<'_, Text, Item> {
+        let end = text_after(prefix);
+        self.items.range::<str, _>((Included(prefix), end.as_deref().map_or(Unbounded, Excluded)))
     }
 
     fn changes_after(&self, after: u64) -> impl Iterator<Item = &Change> + Clone {

@@ -621,3 +621,13 @@ fn a_client_of_the_last_release_reads_the_grant_of_a_job() {
     let grant: Option<Released> = format::parse_reply(&reply.0).unwrap().unwrap();
     assert_eq!(grant.unwrap().job.as_deref(), Some("7"));
 }
+
+#[test]
+fn a_prefix_may_end_with_any_character() {
+    let mut state = Shared::default();
+    let ends = ['a', 'b', '\u{d7ff}', '\u{e000}', char::MAX];
+    let keys = Vec::from_iter(ends.iter().flat_map(|a| ends.map(|b| format!("{a}{b}"))));
+    keys.iter().for_each(|key| _ = write(&mut state, &format!("{key}x"), Some("1".into()), None));
+    assert!(ends.iter().all(|end| state.maps.count("m", &end.to_string()) == ends.len()));
+    assert!(keys.iter().all(|key| state.maps.count("m", key) == 1));
+}

@@ -71,15 +71,10 @@ impl<K: Ord + Clone> Timers<K> {
     }
 
     /// Removes the timers from one key up to another one. Returns their memory, which is slow to free.
-    pub fn take_range(&mut self, from: &K, end: &K) -> Timers<K> {
+    pub fn take_range(&mut self, from: &K, end: &K) -> impl Sized + use<K> {
         let by_key = take_range(&mut self.by_key, from, end);
-        let end_of = |(key, timer): (&K, &Timer)| (timer.end_ms, key.clone());
-        if by_key.len() < self.by_key.len() {
-            by_key.iter().for_each(|it| _ = self.by_end.remove(&end_of(it)));
-            return Timers { by_key, by_end: BTreeSet::new() };
-        }
-        let rest = self.by_key.iter().map(end_of).collect();
-        Timers { by_key, by_end: std::mem::replace(&mut self.by_end, rest) }
+        let is_taken = |(_, key): &(_, K)| (from..end).contains(&key);
+        (by_key, Vec::from_iter(self.by_end.extract_if(.., is_taken)))
     }
 
     /// Returns the cluster time at which a tick begins or ends a period.
