@@ -592,5 +592,49 @@ fn at_most_counts_only_the_time_of_the_command() {
     assert_taken(&site, 3);
     guard.release().wait().expect("a held lock");
     assert_eq!(program.exit_code(), Some(7));
-    site.run("lock job --at-most 0 -- true", 2);
+    site.run("lock job --at-most 0 -- true", 125);
+}
+
+#[test]
+fn the_command_can_ignore_sigpipe_as_the_help_describes() {
+    let site = site_with("kill -PIPE $$; exit 7");
+    site.run("lock job -- sh script", 141);
+    site.run("lock job -- env --ignore-signal=PIPE sh script", 7);
+}
+
+/// Runs `script` under the lock, in namespaces whose `/proc` hides the processes of `./hidden`. This
+/// is a shell that nobody can read. The exit code is 99 if the process `daemon` outlives `kontiki`.
+fn spawn_with_hidepid(site: &Site) -> Running {
+    let line = format!(
+        "mount -t proc -o hidepid=2,gid=65534 proc /proc && install -m 111 /bin/sh hidden || exit
+        TESTS=/ setpriv --bounding-set=-all \"$KONTIKI\" lock job --lease {LEASE} -- sh script
+        code=$?; kill -0 $(cat daemon) 2> /dev/null && exit 99; exit $code"
+    );
+    let mut command = with_default_signals(site);
+    command.args(["unshare", "--mount", "--pid", "--kill-child", "sh", "-c", &line]);
+    Running(command.spawn().expect("the program starts"))
+}
+
+#[test]
+#[ignore = "host test: root"]
+fn the_lock_is_kept_for_a_process_that_proc_hides() {
+    let site = site_with("setsid ./hidden work daemon & until [ -s daemon ]; do :; done; exit 7");
+    let mut program = spawn_with_hidepid(&site);
+    site.wait_lines("daemon", 1);
+    assert_taken(&site, 2);
+    site.end_command();
+    assert_eq!(program.exit_code(), Some(7));
+}
+
+#[test]
+#[ignore = "host test: root"]
+fn a_lost_lock_ends_a_process_that_proc_hides() {
+    let start = "setsid ./hidden work daemon & until [ -s daemon ]; do :; done";
+    for end in ["sh work command", "echo > command; kill -KILL $PPID"] {
+        let site = site_with(&format!("{start}; {end}"));
+        let mut program = spawn_with_hidepid(&site);
+        site.wait_lines("command", 1);
+        site.node.stop();
+        assert_eq!(program.exit_code(), Some(123));
+    }
 }

@@ -29,6 +29,8 @@ A second process, lock-holder, holds the lock, so that one of the two survives t
 One or two idle sh show whether the command has received a signal too, as from systemd, Ctrl-C or an
 outer kontiki lock. kontiki passes on only the other signals, after 0.1 s, so each arrives once.
 Without /bin/sh, it passes on all signals except those of the keyboard.
+The command inherits ignored signals, except SIGPIPE, whose setting Rust overwrites before kontiki
+can read it. To ignore SIGPIPE, run: kontiki lock NAME -- env --ignore-signal=PIPE COMMAND
 
 Signals and other events:
   SIGHUP, SIGINT, SIGQUIT,     The command and its descendants receive it. If it ends the command,
@@ -54,6 +56,8 @@ The command can run without the lock in these cases, so it still needs the token
   - If kontiki and lock-holder are both stopped, the command continues. If lock-holder is killed
     while kontiki is stopped or dead, the children of the command continue.
   - kontiki cannot end the processes of another user, such as those of sudo.
+  - With hidepid, /proc hides some processes, such as ssh-agent. kontiki waits for them, and kills
+    them. But if one has left the command's process group, it may get no other signal than SIGKILL.
   - Only Linux finds all descendants. On macOS and FreeBSD, kontiki signals and awaits the command's
     process group, or only the command if there is a terminal. There, the command survives a kill
     of lock-holder.

@@ -25,6 +25,7 @@ const RELAY_TIME: Duration = Duration::from_secs(2);
 pub fn run() -> Outcome {
     // After `exec kontiki`, the children of the shell are those of this process.
     let strangers = Vec::from_iter(tree::descendants(&[]).iter().map(|it| it.id));
+    let has_strangers = tree::has_child();
     tree::adopt_orphans();
     let mut received = Vec::new();
     let status = run_holder(&strangers, &mut received).map_err(|error| {
@@ -33,7 +34,7 @@ pub fn run() -> Outcome {
     let code = match status.terminating_signal() {
         None => status.exit_status().map_or(u8::MAX, |code| code as u8),
         Some(signal) => {
-            kill_descendants(&strangers);
+            kill_descendants(&strangers, has_strangers);
             // The holder catches no signals before it has reached the cluster.
             if !received.iter().any(|it| it.as_raw() == signal) {
                 let text = format!(
@@ -126,16 +127,20 @@ fn send_outside_group(signal: Signal, holder: Pid, mut excluded: Vec<Pid>) {
     }
 }
 
-/// Sends SIGKILL, and blocks until all descendants have ended.
-fn kill_descendants(strangers: &[Pid]) {
+/// Sends SIGKILL, and blocks until all descendants have ended. A child that `/proc` hides is spared if it
+/// can be a stranger.
+fn kill_descendants(strangers: &[Pid], has_strangers: bool) {
     loop {
         while tree::reap().is_some() {}
-        let descendants = tree::descendants(strangers);
-        if descendants.is_empty() {
+        let mut ids = Vec::from_iter(tree::descendants(strangers).iter().map(|it| it.id));
+        if ids.is_empty() && !has_strangers {
+            ids.extend(tree::find_child());
+        }
+        if ids.is_empty() {
             return;
         }
-        for process in descendants {
-            let _ = kill_process(process.id, Signal::KILL);
+        for id in ids {
+            let _ = kill_process(id, Signal::KILL);
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -10,7 +10,8 @@ use std::{io, iter, mem, thread};
 
 use rustix::fs::OFlags;
 use rustix::process::{
-    Pid, Signal, getpid, getppid, kill_process, kill_process_group, setsid, test_kill_process_group,
+    Pid, Signal, getpgid, getpid, getppid, kill_process, kill_process_group, setsid,
+    test_kill_process_group,
 };
 
 use super::role::Role;
@@ -83,8 +84,6 @@ pub struct Job {
     session: Option<i32>,
     /// After a signal, they are always awaited, because they may be cleaning up.
     background: Background,
-    /// A descendant that has outlived the command. It saves a search at each poll.
-    survivor: Option<Pid>,
     has_shown_notice: bool,
     /// Whether the pending signals can be older than the command, which has missed them then.
     is_new: bool,
@@ -117,7 +116,6 @@ impl Job {
             group: has_group.then_some(command),
             session,
             background,
-            survivor: None,
             has_shown_notice: false,
             is_new: true,
         })
@@ -142,16 +140,19 @@ impl Job {
         }
         // The id of an empty group can be used again.
         self.group = self.group.filter(|group| test_kill_process_group(*group).is_ok());
-        let counts = |it: &Process| is_awaited || Some(it.session) == self.session;
-        let known = self.survivor.and_then(Process::read).filter(counts);
-        let survivor = known.or_else(|| tree::descendants(&[]).into_iter().find(counts));
-        self.survivor = survivor.map(|it| it.id);
-        let Some(survivor) = self.survivor.or(self.group) else { return Some(code) };
+        let has_survivor = match is_awaited {
+            true => tree::has_child(),
+            false => tree::descendants(&[]).iter().any(|it| Some(it.session) == self.session),
+        };
+        if !has_survivor && self.group.is_none() {
+            return Some(code);
+        }
         if !self.has_shown_notice && ended_at.elapsed() >= NOTICE_DELAY {
             self.has_shown_notice = true;
-            let text = format!(
-                "the command has ended, keeping the lock for its other processes, such as {survivor}"
-            );
+            let survivor = tree::descendants(&[]).first().map(|it| it.id).or(self.group);
+            let example = survivor.map_or(String::new(), |id| format!(", such as {id}"));
+            let text =
+                format!("the command has ended, keeping the lock for its other processes{example}");
             // The output can block, and this thread must continue to check the lock.
             let _ = thread::Builder::new().spawn(|| output::warn(text));
         }
@@ -213,6 +214,11 @@ impl Job {
         let is_reached = group.is_some() && signals != [Signal::KILL];
         if descendants.is_empty() && self.end.is_none() && !is_reached {
             others.push(self.command);
+        } else if descendants.is_empty() && self.end.is_some() {
+            // The rest is hidden. Repeated calls with SIGKILL reach one process after the other.
+            let is_outside =
+                |id: &Pid| self.group.is_none() || getpgid(Some(*id)).ok() != self.group;
+            others.extend(tree::find_child().filter(is_outside));
         }
         for &signal in signals {
             let _ = self.group.map(|group| kill_process_group(group, signal));

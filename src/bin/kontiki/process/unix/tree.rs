@@ -8,6 +8,9 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, WaitOptions, WaitStatus, getpi
 
 use super::role;
 
+/// All process ids of Linux are lower.
+const PID_MAX_LIMIT: i32 = 1 << 22;
+
 /// A process. Its group and its session are 0 if they began outside of this namespace, which
 /// `getpgid` and `getsid` of rustix cannot return.
 #[derive(Clone, Copy)]
@@ -46,12 +49,12 @@ pub fn reap() -> Option<(Pid, WaitStatus)> {
 
 /// Returns the descendants, parents first. The `excluded` ones and theirs are left out.
 ///
-/// A process can be missed while it starts. But a child stays in the list until it is reaped, so the
-/// list is only empty if no descendant exists.
+/// A process can be missed while it starts. With `hidepid`, `/proc` also hides each process that this
+/// one may not trace, and thus its descendants. Only `has_child` proves that none exists.
 pub fn descendants(excluded: &[Pid]) -> Vec<Process> {
     // The `/proc` of another namespace has other process ids.
     let is_own = fs::read_link("/proc/self").is_ok_and(|it| *it == *process::id().to_string());
-    if !cfg!(target_os = "linux") || !is_own || has_no_child() {
+    if !cfg!(target_os = "linux") || !is_own || !has_child() {
         return Vec::new();
     }
     let mut children = HashMap::<i32, Vec<Process>>::new();
@@ -69,8 +72,23 @@ pub fn descendants(excluded: &[Pid]) -> Vec<Process> {
     found
 }
 
-/// Spares most commands the search through all processes.
-fn has_no_child() -> bool {
+/// Returns whether a child is not reaped yet. After `adopt_orphans`, this holds while any descendant exists.
+pub fn has_child() -> bool {
+    is_child(WaitId::All)
+}
+
+/// Finds a child without `/proc`. It tries the ids in the order in which Linux assigns them, so it
+/// usually needs few system calls.
+pub fn find_child() -> Option<Pid> {
+    if !cfg!(target_os = "linux") || !has_child() {
+        return None;
+    }
+    let own = getpid().as_raw_pid();
+    let mut ids = (own..PID_MAX_LIMIT).chain(1..own).filter_map(Pid::from_raw);
+    ids.find(|id| is_child(WaitId::Pid(*id)))
+}
+
+fn is_child(id: WaitId<'_>) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    waitid(WaitId::All, options).is_err_and(|error| error == Errno::CHILD)
+    !waitid(id, options).is_err_and(|error| error == Errno::CHILD)
 }
