@@ -140,7 +140,7 @@ fn a_flag_overrides_a_variable_and_other_conflicts_are_errors() {
 
     assert_contains(&run(&[nodes, file], "status", 2), "KONTIKI_CONFIG");
     assert_contains(&run(&[], "--config cluster.json status --nodes LIST", 2), "--config");
-    assert_contains(&run(&[], "--nodes LIST -c cluster.json lock job -- true", 2), "--config");
+    assert_contains(&run(&[], "--nodes LIST -c cluster.json lock job -- true", 125), "--config");
     for flag in ["--secret-file key", "--cluster orders"] {
         assert_contains(&run(&[], &format!("status {flag}"), 2), "needs --nodes");
     }

@@ -132,8 +132,11 @@ fn lock_returns_the_exit_code_of_its_command() {
     assert_contains(&site.run("lock job --lease 600 -- ./missing", 127), "./missing");
     site.run("lock job --lease 600 --timeout 0 -- ./cluster.json", 126);
     assert_eq!(site.run("lock job --timeout 0 -- echo $HOME;", 0), "$HOME;\n");
-    site.run("lock job", 2);
-    site.run("lock job --lease 0.1 -- true", 2);
+    for invalid in ["lock job", "lock job --lease 0.1 -- true", "--timeout x lock job -- true"] {
+        assert_contains(&site.run(invalid, 125), "--help");
+    }
+    site.run("lock --help", 0);
+    site.run("put lock", 2);
     site.run("--config missing.json lock job -- true", 125);
 }
 

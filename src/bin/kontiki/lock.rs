@@ -67,7 +67,7 @@ Exit codes, besides that of the command (128 + N after the signal N):
   122  the command or a background process was ended after --at-most
   123  the lock was lost, and the command was ended
   124  the lock was taken with --try, or still taken after --timeout
-  125  another failure, such as an outage: the command has not run
+  125  another failure, such as an outage or invalid arguments: the command has not run
   126  the command cannot be started
   127  the command was not found";
 

@@ -25,10 +25,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::builder::ValueParser;
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use kontiki::{Config, Request};
 
-use crate::input::parse_seconds;
+use crate::input::{parse_delay, parse_seconds};
 use crate::output::{Format, Outcome, print};
 use crate::requests::CliClient;
 use crate::status::Condition;
@@ -278,7 +279,15 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let matches = Arguments::command().get_matches();
+    let matches = match Arguments::command().try_get_matches() {
+        Ok(matches) => matches,
+        // The usual code 2 could also come from the command that runs under the lock.
+        Err(error) if error.use_stderr() && is_lock_command() => {
+            let _ = error.print();
+            return ExitCode::from(process::FAILED);
+        }
+        Err(error) => error.exit(),
+    };
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match arguments.command {
         Command::Serve(_) => output::print_node_log(),
@@ -288,6 +297,17 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
+}
+
+/// Returns whether the arguments select `lock`, even if they are invalid.
+fn is_lock_command() -> bool {
+    // An invalid value before the name of the command would end the parsing.
+    let any_value = |it: Arg| match it.get_action().takes_values() {
+        true => it.value_parser(ValueParser::os_string()),
+        false => it,
+    };
+    let matches = Arguments::command().mut_args(any_value).ignore_errors(true).try_get_matches();
+    matches.is_ok_and(|it| it.subcommand_name() == Some("lock"))
 }
 
 fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -> Outcome {
@@ -310,7 +330,10 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Commit { json, id } => session()?.commit(&json, id),
         Command::Query { json, local } => session()?.query(&json, local),
         Command::Lookup { id } => session()?.print_outcome(Request::lookup(id)),
-        Command::Lock(options) => lock::run(&flags.target(matches)?, &options, timeout),
+        Command::Lock(options) => {
+            let target = flags.target(matches).map_err(|it| it.or_code(process::FAILED))?;
+            lock::run(&target, &options, timeout)
+        }
         Command::Owner { lock, format } => owners::show(&session()?, &lock, format),
         Command::Break(options) => owners::break_lock(&session()?, &options),
         Command::List(format) => structures::list(&session()?, format),

@@ -265,7 +265,11 @@ fn locks() {
         assert!(token().expect("a token") < token().expect("a token"));
         lock("job", "exit 7", 7);
         lock("job --lease 60", "kill -KILL $$", 137);
-        site.run("lock job", 2);
+        // The changelog of 0.3.0 lists this break.
+        site.run(
+            "lock job",
+            if site.program.as_os_str() == env!("CARGO_BIN_EXE_kontiki") { 125 } else { 2 },
+        );
         site.run("lock job --lease 60 -- ./cluster.json", 126);
         site.run("lock job --lease 60 -- ./missing", 127);
         thread::scope(|scope| {
