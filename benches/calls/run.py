@@ -176,7 +176,7 @@ class Bench:
             "get": (["get", name, "0000"], ["get", key]),
             "read": (["get", name], ["get", "--prefix", name]),
             "lock": (["lock", name, "--", "true"], ["lock", name, "true"]),
-            "import": (["import", name], ["txn"]),
+            "import": (["import", name, "--from", "kontiki"], ["txn"]),
             "backup": (["backup", copy], ["snapshot", "save", copy]),
             "push": (["push", name, value], ["rpush", name, value]),
             "jobs": (["jobs", name, "--json"], ["lrange", name, 0, 99]),

@@ -119,6 +119,15 @@ impl<V> Map<V> {
         });
         self.client.requester.write(kind, write, finish)
     }
+
+    /// Returns whether any client [holds](Map::hold) this key.
+    pub fn is_held(&self, key: &str) -> Operation<bool> {
+        let requester = self.client.requester.clone();
+        let query = Query::Vacancy { map: self.name.clone(), key: key.into() };
+        Operation::start(async move {
+            Ok(requester.try_ask::<serde::de::IgnoredAny>(&query).await?.is_none())
+        })
+    }
 }
 
 impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {

@@ -12,6 +12,7 @@ mod empty_directories;
 mod exact_json;
 mod failures;
 mod files;
+mod imports;
 mod linearizability;
 mod logs_in_memory;
 mod procedures;

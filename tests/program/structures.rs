@@ -12,7 +12,7 @@ use crate::common::{ms, until};
 use crate::shared::{HOLD, Site};
 
 #[track_caller]
-fn lines(site: &Site, arguments: &str, code: i32) -> Vec<Value> {
+pub fn lines(site: &Site, arguments: &str, code: i32) -> Vec<Value> {
     let output = site.command(arguments).output().expect("the program runs");
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     let values = serde_json::Deserializer::from_slice(&output.stdout).into_iter();
@@ -231,43 +231,21 @@ fn long_input_is_refused_for_its_length() {
 }
 
 #[test]
-fn exports_are_imported_and_each_other_key_is_named() {
+fn a_job_with_a_negative_delay_is_due_at_once() {
     let site = Site::new();
-    let import = |map: &str, export: &[u8], code| {
-        fs::write(site.folder.path().join("export"), export).unwrap();
-        site.run(&format!("import {map} export"), code)
-    };
-    let values = |map: &str| {
-        let items = lines(&site, &format!("get {map}"), 0).into_iter();
-        Value::from_iter(items.map(|it| json!([it["key"], it["value"], it["ttl"].is_number()])))
-    };
-    site.run("put m a [1.5] --ttl 1000", 0);
-    site.run("put m b null", 0);
-    let utf16 = format!("\u{feff}{}", site.run("get m", 0).replace('\n', "\r\n"));
-    import("copy", &Vec::from_iter(utf16.encode_utf16().flat_map(u16::to_le_bytes)), 0);
-    assert_eq!(values("copy"), json!([["a", [1.5], true], ["b", null, false]]));
+    ["-0.2", "-600s"].into_iter().for_each(|it| _ = site.run(&format!("push q 1 --after {it}"), 0));
+    assert_eq!(lines(&site, "jobs q --state waiting --json", 0).len(), 2);
+    site.run("push q 1 --after -nan", 2);
+}
 
-    let consul = br#"[{"key": "a/", "flags": 0, "value": null}, {"key": "binary", "value": "/w=="},
-        {"key": "a/b", "flags": 0, "value": "WzFd"}]"#;
-    assert_contains(&import("consul", consul, 4), "\"binary\": the value is not UTF-8");
-    assert_eq!(values("consul"), json!([["a/", "", false], ["a/b", "[1]", false]]));
-    import("parsed --json-values", consul, 4);
-    assert_eq!(values("parsed"), json!([["a/b", [1], false]]));
-
-    let etcd =
-        br#"{"header": {"revision": 9}, "kvs": [{"key": "YQ==", "version": 1, "value": "eA=="},
-        {"key": "Yg==", "value": "eA==", "lease": 7587}, {"key": "Yw=="}], "count": 3}"#;
-    assert_contains(&import("etcd", etcd, 4), "\"b\": it has a lease");
-    assert_eq!(values("etcd"), json!([["a", "x", false], ["c", "", false]]));
-    assert_contains(&import("cut", &etcd[..120], 3), "stopped after 1 keys");
-    assert_contains(&import("none", b" \n", 4), "empty");
-    let reshaped =
-        br#"{"key": "a", "flags": 0, "value": "ODA="} [{"key": "b", "value": "ODA=", "version": 1}]
-        {"key": "Yw==", "mod_revision": 2, "version": 1, "value": "ODA="}"#;
-    import("reshaped", reshaped, 0);
-    assert_eq!(
-        values("reshaped"),
-        json!([["a", "80", false], ["b", "ODA=", false], ["c", "80", false]])
-    );
-    assert_contains(&import("none", b"key=value", 1), "line 1 column 1");
+#[test]
+fn renew_can_require_a_version() {
+    let site = Site::new();
+    let [former, current] = [(); 2].map(|()| site.run("put m k 1 --ttl 100", 0));
+    let renew = |version: &str, code| {
+        site.run(&format!("renew m k --ttl 5000 --if-version {}", version.trim()), code);
+        lines(&site, "get m k", 0)[0]["ttl"].as_f64().expect("a time")
+    };
+    assert!(renew(&former, 4) < 200.0);
+    assert!(renew(&current, 0) > 4000.0);
 }

@@ -2,32 +2,39 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, BufReader, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kontiki::RequestError;
 use kontiki::shared::{Error, MAX_NAME_BYTES, MAX_VALUE_BYTES, Map, Operation};
+use kontiki::{BoxError, RequestError};
 use serde_json::value::RawValue;
 
-use crate::exports::{self, Content, Item};
+use crate::exports::{self, Content, Item, Source};
 use crate::input::{decoded, text_value, value_of};
 use crate::output::{Failure, Outcome, print, warn};
 use crate::requests::CliClient;
 use crate::structures::open;
 
 pub const HELP: &str = "\
-Input:
-  kontiki get MAP                    keys keep their times to live
-  consul kv export                   without flags
-  etcdctl get --prefix '' -w json    without the keys that have a lease
-Existing keys are replaced, and others stay. So you can repeat an import that has stopped, which
-exits with 3.";
+Formats:
+  kontiki  kontiki get MAP, without the held keys. Keys keep their times to live
+  consul   consul kv export, or /v1/kv/?recurse of the HTTP API, without the keys that have a
+           session. Flags are dropped
+  etcd     etcdctl get --prefix '' -w json, without the keys that have a lease
+Without --from, each key needs the fields that show its format: flags for Consul, mod_revision or
+the list kvs for etcd, and for Kontiki a version and no field that get does not print.
+
+A file with invalid JSON or an unclear format stores nothing. Standard input and pipes are stored
+while they are read. Existing keys are replaced, and others stay. So you can repeat an import that
+has stopped, which exits with 3.";
 
 /// Maximum number of pending writes, and their total size in bytes.
 const WINDOW: (usize, usize) = (512, 2 << 20);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A message keeps this many characters at each end of a long text.
+const SHOWN_CHARACTERS: usize = 120;
 
 #[derive(Args)]
 pub struct Options {
@@ -35,6 +42,9 @@ pub struct Options {
     /// The export, or - for standard input
     #[arg(default_value = "-")]
     file: PathBuf,
+    /// The format of the export [default: the one that the fields of each key show]
+    #[arg(long, value_name = "FORMAT")]
+    from: Option<Source>,
     /// Store the values of Consul and etcd as the JSON that they contain, instead of as texts
     #[arg(long)]
     json_values: bool,
@@ -52,16 +62,17 @@ struct Import {
     reported_at: Instant,
 }
 
-pub fn run(session: &CliClient, options: &Options) -> Outcome {
+pub fn run(options: &Options, connect: impl Fn() -> Result<CliClient, Failure>) -> Outcome {
     let path = options.file.display();
+    let cannot_import = |error: String| format!("cannot import {path}: {}", shortened(&error));
     let input: Box<dyn Read> = match options.file.as_os_str() == "-" {
         true => Box::new(io::stdin()),
-        false => {
-            Box::new(File::open(&options.file).map_err(|it| format!("cannot open {path}: {it}"))?)
-        }
+        false => Box::new(open_checked(options).map_err(|it| cannot_import(it.to_string()))?),
     };
+    // The timeout starts after the check of the file.
+    let session = connect()?;
     let mut import = Import {
-        map: open(session)?.map(&options.map),
+        map: open(&session)?.map(&options.map),
         has_json_values: options.json_values,
         pending: VecDeque::new(),
         pending_bytes: 0,
@@ -70,17 +81,39 @@ pub fn run(session: &CliClient, options: &Options) -> Outcome {
         refused: 0,
         reported_at: Instant::now(),
     };
-    let read = exports::read(BufReader::new(decoded(input)), &mut |item| import.add(item));
+    let read = exports::read(decoded(input), options.from, &mut |item| import.add(item));
     let finished = import.wait_until((0, 0));
     let Import { has_sent, stored, refused, .. } = import;
     match read.map_err(|error| error.to_string()).and_then(|it| finished.map(|()| it)) {
-        Err(error) if !has_sent => Err(format!("cannot import {path}: {error}").into()),
-        Err(error) => Err(Failure::Unknown(format!("stopped after {stored} keys: {error}"))),
+        Err(error) if !has_sent => Err(cannot_import(error).into()),
+        Err(error) => {
+            Err(Failure::Unknown(format!("stopped after {stored} keys: {}", shortened(&error))))
+        }
         Ok(false) => Err(Failure::ProblemFound("the input is empty".to_string())),
         Ok(true) if refused > 0 => {
             Err(Failure::ProblemFound(format!("imported {stored} of {} keys", stored + refused)))
         }
         Ok(true) => print(format!("imported {stored} keys")),
+    }
+}
+
+/// Reads a regular file once without storing it, so that a refused export changes nothing.
+fn open_checked(options: &Options) -> Result<File, BoxError> {
+    let mut file = File::open(&options.file)?;
+    if file.metadata()?.is_file() {
+        let start = file.stream_position()?;
+        exports::read(decoded(&file), options.from, &mut |_| Ok(()))?;
+        file.seek(SeekFrom::Start(start))?;
+    }
+    Ok(file)
+}
+
+/// Drops the middle of a long text. The end of an error has its position in the file.
+fn shortened(text: &str) -> String {
+    let mut starts = text.char_indices().map(|(at, _)| at);
+    match (starts.nth(SHOWN_CHARACTERS), starts.nth_back(SHOWN_CHARACTERS)) {
+        (Some(head), Some(tail)) => format!("{}...{}", &text[..head], &text[tail..]),
+        _ => text.to_string(),
     }
 }
 
@@ -117,7 +150,7 @@ impl Import {
 
     fn refuse(&mut self, key: &str, reason: &str) {
         self.refused += 1;
-        warn(format!("cannot store {key:?}: {reason}"));
+        warn(format!("cannot store {:?}: {}", shortened(key), shortened(reason)));
     }
 
     /// Waits for the oldest writes, until the others are within these limits. Fails in an outage, and if the

@@ -17,12 +17,20 @@ use crate::output::{Outcome, warn};
 /// Maximum length of a request on standard input, in bytes. No config allows half as much.
 const MAX_REQUEST_INPUT: usize = 64 << 20;
 /// The same for a value or a job. It leaves room for white space.
-const MAX_VALUE_INPUT: usize = 16 * MAX_VALUE_BYTES;
+pub const MAX_VALUE_INPUT: usize = 16 * MAX_VALUE_BYTES;
 
 pub fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.strip_suffix('s').unwrap_or(text).parse().ok();
     let duration = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     duration.ok_or("write a number of seconds, such as 2.5")
+}
+
+/// Like `parse_seconds`, but a negative delay has passed already, and becomes 0.
+pub fn parse_delay(text: &str) -> Result<Duration, &'static str> {
+    match text.strip_prefix('-') {
+        Some(past) => parse_seconds(past).map(|_| Duration::ZERO),
+        None => parse_seconds(text),
+    }
 }
 
 /// Asks whether to continue despite a risk. Fails without a terminal.

@@ -147,9 +147,7 @@ enum Command {
     /// List the maps, counters, queues and locks that are in use
     List(Format),
     /// Print a key of a map, or several, as lines of JSON. Exits with 4 if the key is missing
-    #[command(
-        after_help = "A key that expires has the field ttl, with the seconds that it has left."
-    )]
+    #[command(after_help = maps::GET_HELP)]
     Get {
         #[command(flatten)]
         keys: maps::Keys,
@@ -181,6 +179,9 @@ enum Command {
         /// Remove the key after this time
         #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
         ttl: Duration,
+        /// Exit with 4 unless the key has this version
+        #[arg(long, value_name = "VERSION")]
+        if_version: Option<u64>,
     },
     /// Remove a key or a prefix from a map. Exits with 4 if the key is missing
     Delete(maps::Delete),
@@ -205,8 +206,8 @@ enum Command {
         /// The job as JSON, or - to read it from standard input
         #[arg(allow_negative_numbers = true)]
         json: String,
-        /// Workers receive it only after this time
-        #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
+        /// Workers receive it only after this time. A negative time means at once
+        #[arg(long, value_name = "SECONDS", value_parser = parse_delay, allow_hyphen_values = true)]
         after: Option<Duration>,
         #[command(flatten)]
         format: Format,
@@ -343,9 +344,11 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
             let value = if text { input::parse_text(&json) } else { input::parse_value(&json) }?;
             maps::put(&session()?, &map, &key, value, ttl, if_version)
         }
-        Command::Renew { map, key, ttl } => maps::renew(&session()?, &map, &key, ttl),
+        Command::Renew { map, key, ttl, if_version } => {
+            maps::renew(&session()?, &map, &key, ttl, if_version)
+        }
         Command::Delete(options) => maps::delete(&session()?, &options),
-        Command::Import(options) => import::run(&session()?, &options),
+        Command::Import(options) => import::run(&options, session),
         Command::Watch { keys, since, mark_ends } => {
             maps::watch(&session()?, &keys, since, mark_ends)
         }

@@ -1,12 +1,13 @@
 //! Reads, writes and watches the maps of `kontiki::shared`.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IsTerminal};
 use std::thread;
 use std::time::Duration;
 
 use clap::Args;
 use kontiki::RequestError;
-use kontiki::shared::{Changes, Error, Operation, SharedClient, Versioned};
+use kontiki::shared::{Changes, Error, Map, Operation, SharedClient, StructureKind, Versioned};
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -18,6 +19,14 @@ use crate::structures::{check_state_machine, open};
 
 /// Pause of `watch` after a request has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Number of keys for which `get` asks at once whether they are held.
+const CHECK_WINDOW: usize = 256;
+/// Maximum number of these checks for a key that is written all the time.
+const MAX_CHECKS: usize = 4;
+
+pub const GET_HELP: &str = "\
+A key that expires has the field ttl, with the seconds that it has left. A held key has the field
+\"held\":true, so import does not store it. A key that is removed during the call may be left out.";
 
 /// Selects keys of a map.
 #[derive(Args)]
@@ -63,34 +72,81 @@ pub struct Delete {
     yes: bool,
 }
 
-fn item_line(key: &str, item: &Versioned<Box<RawValue>>, ttl: Option<&Duration>) -> String {
+fn item_line(
+    key: &str,
+    item: &Versioned<Box<RawValue>>,
+    ttl: Option<&Duration>,
+    is_held: bool,
+) -> String {
     let (key, value) = (json!(key), one_line(&item.value));
     let ttl = ttl.map_or(String::new(), |ttl| format!(r#","ttl":{}"#, ttl.as_secs_f64()));
-    format!(r#"{{"key":{key},"value":{value},"version":{}{ttl}}}"#, item.version)
+    let held = if is_held { r#","held":true"# } else { "" };
+    format!(r#"{{"key":{key},"value":{value},"version":{}{ttl}{held}}}"#, item.version)
 }
 
 fn missing(key: &str) -> Failure {
     Failure::ProblemFound(format!("the key {key:?} does not exist"))
 }
 
+/// Returns a version below which no key of the map is held, now or later.
+fn first_held_version(shared: &SharedClient, name: &str) -> Result<u64, Error> {
+    // A key that is held only after the list has a greater version than this read.
+    let now = shared.map::<Box<RawValue>>(name).key_changes_since("", 0).wait()?.version;
+    let list = shared.list().wait()?;
+    let map = list.iter().filter(|it| it.kind == StructureKind::Map && it.name == name);
+    Ok(map.flat_map(|it| &it.owners).map(|owner| owner.token).fold(now + 1, u64::min))
+}
+
+/// Returns for each key whether it is held, given the version that was read. A removed key is left out,
+/// because it may have been held until then.
+fn find_held<'a>(
+    map: &Map<Box<RawValue>>,
+    keys: &[(&'a String, u64)],
+) -> Result<BTreeMap<&'a String, bool>, Error> {
+    let mut found = BTreeMap::new();
+    for mut unsure in keys.chunks(CHECK_WINDOW).map(Vec::from) {
+        for _ in 0..MAX_CHECKS {
+            // A key that is not held may have been released, so a read follows each check at once. The
+            // same version proves that it was not. After a pause, the next owner could hold the key.
+            let send =
+                |(key, version): (&'a String, u64)| (key, version, map.is_held(key), map.get(key));
+            for (key, version, check, read) in Vec::from_iter(unsure.drain(..).map(send)) {
+                let (is_held, item) = (check.wait()?, read.wait()?);
+                found.insert(key, is_held);
+                match item {
+                    _ if is_held => {}
+                    None => _ = found.remove(key),
+                    Some(item) if item.version != version => unsure.push((key, item.version)),
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+    Ok(found)
+}
+
 pub fn get(session: &CliClient, keys: &Keys, is_raw: bool) -> Outcome {
     let shared = open(session)?;
     let map = shared.map::<Box<RawValue>>(&keys.map);
-    let has_times = !is_raw;
     let Some(key) = &keys.key else {
         // In the other order, a key that expires in between would seem to have no end.
-        let times =
-            has_times.then(|| map.prefix(keys.prefix.as_deref().unwrap_or("")).times_left().wait());
-        let times = times.transpose()?.unwrap_or_default();
+        let times = map.prefix(keys.prefix.as_deref().unwrap_or("")).times_left().wait()?;
+        let first_held = first_held_version(&shared, &keys.map)?;
         let items = keys.changes_since(&shared, 0).wait()?.changed;
-        let lines =
-            items.iter().map(|(key, it)| output::clean(item_line(key, it, times.get(key))) + "\n");
+        let versions = items.iter().map(|(key, item)| (key, item.version));
+        let held = find_held(&map, &Vec::from_iter(versions.filter(|it| it.1 >= first_held)))?;
+        let lines = items.iter().filter_map(|(key, item)| {
+            let is_held = item.version >= first_held && *held.get(key)?;
+            Some(output::clean(item_line(key, item, times.get(key), is_held)) + "\n")
+        });
         return output::write(String::from_iter(lines).as_bytes());
     };
-    let (ttl, item) = (has_times.then(|| map.time_left(key)), map.get(key));
+    let (ttl, item) = ((!is_raw).then(|| map.time_left(key)), map.get(key));
     let item = item.wait()?.ok_or_else(|| missing(key))?;
-    if !is_raw {
-        return print(item_line(key, &item, ttl.map_or(Ok(None), Operation::wait)?.as_ref()));
+    if let Some(ttl) = ttl {
+        let held = find_held(&map, &[(key, item.version)])?;
+        let is_held = *held.get(key).ok_or_else(|| missing(key))?;
+        return print(item_line(key, &item, ttl.wait()?.as_ref(), is_held));
     }
     let text = serde_json::from_str(item.value.get()).unwrap_or_else(|_| compact(&item.value));
     match io::stdout().is_terminal() {
@@ -99,9 +155,20 @@ pub fn get(session: &CliClient, keys: &Keys, is_raw: bool) -> Outcome {
     }
 }
 
-pub fn renew(session: &CliClient, map: &str, key: &str, ttl: Duration) -> Outcome {
-    let exists = open(session)?.map::<()>(map).renew(key, ttl).wait()?;
-    if exists { Ok(()) } else { Err(missing(key)) }
+pub fn renew(
+    session: &CliClient,
+    map: &str,
+    key: &str,
+    ttl: Duration,
+    if_version: Option<u64>,
+) -> Outcome {
+    let map = open(session)?.map::<()>(map);
+    let Some(version) = if_version else {
+        return map.renew(key, ttl).wait()?.then_some(()).ok_or_else(|| missing(key));
+    };
+    // PLACEHOLDER: this must be `map.compare_and_renew(key, version, ttl)`.
+    let renewal = map.renew(key, ttl);
+    renewal.wait()?.then_some(()).ok_or_else(|| other_version(key, version))
 }
 
 pub fn put(
@@ -183,7 +250,7 @@ fn change_lines(changes: &Changes<Box<RawValue>>, marks_ends: bool) -> String {
         changes.removed.iter().map(|key| json!({"key": key, "removed": true}).to_string());
     let mut changed = Vec::from_iter(&changes.changed);
     changed.sort_by_key(|(_, item)| item.version);
-    let changed = changed.into_iter().map(|(key, item)| item_line(key, item, None));
+    let changed = changed.into_iter().map(|(key, item)| item_line(key, item, None, false));
     let end = marks_ends.then(|| json!({"end": true, "version": changes.version}).to_string());
     reset
         .into_iter()
