@@ -29,10 +29,11 @@ pub(crate) fn consume(shared: &SharedClient) -> Result<(), Error> {
     let shards = shared.shards("orders", PARTITIONS);
     loop {
         let (shard, shared) = (shards.acquire().wait()?, shared.clone());
-        // The drop of the shard hands it on. After an error, its next owner reads the offset again.
+        // The drop of the shard hands it on. After an error, it pauses, and the offset is read again.
         thread::spawn(move || {
             if let Err(error) = consume_partition(&shared, &shard) {
                 println!("process {} stops partition {}: {error}", process::id(), shard.number());
+                shard.fail(error);
             }
         });
     }

@@ -369,7 +369,10 @@ fn main() -> Result {
     }
     let mut groups = GROUPS.to_vec();
     groups.retain(|(name, ..)| only.as_ref().is_none_or(|only| only == name));
-    if rounds == 0 || groups.is_empty() || size.is_some_and(|size| size > WINDOW && size % WINDOW != 0) {
+    if rounds == 0
+        || groups.is_empty()
+        || size.is_some_and(|size| size > WINDOW && size % WINDOW != 0)
+    {
         let rule = "--rounds must be at least 1, --only a group, and --size at most 1000 or a multiple of it";
         return Err(rule.into());
     }

@@ -10,7 +10,15 @@ from . import _native, _runtime
 from ._native import decode, encode_stored
 from ._typing import V
 from ._waiting import Asynchronous, Blocking, call
-from .claims import _AsyncClaim, _AsyncRounds, _BlockingClaim, _BlockingRounds, _Claim, _Rounds, text_of
+from .claims import (
+    _AsyncClaim,
+    _AsyncRounds,
+    _BlockingClaim,
+    _BlockingRounds,
+    _Claim,
+    _Rounds,
+    text_of,
+)
 from .endless import AsyncEndless, Endless
 from .errors import Lost, Refused
 from .pending import Pending, _PendingClaim, limited

@@ -166,8 +166,7 @@ pub fn renew(
     let Some(version) = if_version else {
         return map.renew(key, ttl).wait()?.then_some(()).ok_or_else(|| missing(key));
     };
-    // PLACEHOLDER: this must be `map.compare_and_renew(key, version, ttl)`.
-    let renewal = map.renew(key, ttl);
+    let renewal = map.compare_and_renew(key, version, ttl);
     renewal.wait()?.then_some(()).ok_or_else(|| other_version(key, version))
 }
 

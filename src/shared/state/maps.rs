@@ -14,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use crate::Topic;
 use crate::shared::format::{Change, Page, Text};
 
+use super::bulk::{take_if, take_range};
 use super::journal::{EMPTY_REVISION, Journal, Large, PAGE_BYTES, cost};
-use super::timers::{Timer, Timers, take_range};
+use super::timers::{Timer, Timers};
 
 /// Maximum number of tombstones in all maps. Part of the format.
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
@@ -214,8 +215,7 @@ impl Maps {
         // This reads no key, because each one would be a cache miss.
         versions.sort_unstable();
         let mut versions = versions.into_iter().peekable();
-        let is_removed = |version: &u64, _: &mut _| versions.next_if_eq(version).is_some();
-        let changes = Vec::from_iter(state.by_version.extract_if(.., is_removed));
+        let changes = take_if(&mut state.by_version, |(it, _)| versions.next_if_eq(it).is_some());
         (state.len, journal.bytes) = (state.len - count, journal.bytes - bytes);
         self.large.resize(map, &mut state.bytes, 0, bytes);
         journal.changes.push(Topic::ALL);

@@ -1,11 +1,13 @@
 //! The state machine of the shared structures.
 //!
 //! `maps`, `counters`, `queues`, `claims`, `revoked` and `delays` each own a table, `timers` their periods, and
-//! `journal` what they have in common. `origin` separates the state from earlier clusters, and `room` limits its
+//! `journal` what they have in common. `bulk` removes many items of a table.
+//! `origin` separates the state from earlier clusters, and `room` limits its
 //! size. This file applies the commands, and makes the changes that involve several tables. `jobs` has those of
 //! jobs. `transaction` applies a transaction, `reads` answers the queries, and `pins` keeps the pages of long
 //! reads. `snapshot` saves the state, in the types of `saved`.
 
+mod bulk;
 mod claims;
 mod counters;
 mod delays;

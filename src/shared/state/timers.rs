@@ -2,10 +2,11 @@
 //!
 //! A period begins with the next tick, because the last one may have been long ago.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+use super::bulk::{take_if, take_range};
 
 /// Number of periods that one tick ends, in addition to one for each that it begins. So many equal
 /// periods block no node, and no rate of commands leaves the ticks behind. Part of the format.
@@ -74,7 +75,7 @@ impl<K: Ord + Clone> Timers<K> {
     pub fn take_range(&mut self, from: &K, end: &K) -> impl Sized + use<K> {
         let by_key = take_range(&mut self.by_key, from, end);
         let is_taken = |(_, key): &(_, K)| (from..end).contains(&key);
-        (by_key, Vec::from_iter(self.by_end.extract_if(.., is_taken)))
+        ((!by_key.is_empty()).then(|| take_if(&mut self.by_end, is_taken)), by_key)
     }
 
     /// Returns the cluster time at which a tick begins or ends a period.
@@ -97,15 +98,4 @@ impl<K: Ord + Clone> Timers<K> {
         }
         ended
     }
-}
-
-/// Moves the items from one key up to another one into their own map, without visiting each of them.
-pub(super) fn take_range<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V>(
-    map: &mut BTreeMap<K, V>,
-    from: &Q,
-    end: &Q,
-) -> BTreeMap<K, V> {
-    let mut taken = map.split_off(from);
-    map.append(&mut taken.split_off(end));
-    taken
 }
