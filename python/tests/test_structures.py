@@ -14,6 +14,7 @@ from kontiki_raft import (
     Conflict,
     Lost,
     RaftNode,
+    Refused,
     Remote,
     Request,
     Shared,
