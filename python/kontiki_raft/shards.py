@@ -16,6 +16,7 @@ from .locks import AsyncGuard, Guard, _Guard
 from .pending import Pending, _PendingClaim, limit_of
 
 S = TypeVar("S", bound="_Shard")
+W = TypeVar("W")
 
 
 class _Shard(_Guard):
@@ -90,9 +91,21 @@ class _Shards(Generic[S]):
                 self._failures.append(error)
                 self.leave()
 
+    def _take_hanging(self, error: Lost, workers: dict[W, S]) -> list[W]:
+        """Removes the workers for which the end must not wait, and records their failure."""
+        if error.cause == "ended":
+            return []
+        lost = {it: shard.number for it, shard in workers.items() if shard.loss() == "watchdog"}
+        error.args = (f"the work on the shards {[*lost.values()]} of {self.name!r} hangs: {error}",)
+        self._failures.append(error)
+        for worker in lost:
+            del workers[worker]
+        return list(lost)
+
     def _raise_failure(self) -> None:
         if self._failures:
-            raise self._failures[0]
+            error, self._failures = self._failures[0], []
+            raise error
 
 
 class Shards(_Shards[Shard], Blocking):
@@ -104,7 +117,8 @@ class Shards(_Shards[Shard], Blocking):
         """Calls `work` in a thread for each shard of this process, until `leave` or Ctrl-C.
 
         `work` must return when its shard is wanted back, and `run` waits for this. An exception is
-        logged, and only its shard pauses (`Shard.fail`). `sys.exit` in `work` ends `run`.
+        logged, and only its shard pauses (`Shard.fail`). `sys.exit` in `work` ends `run`. So does
+        work that still hangs after the watchdog has taken its shard: `run` raises `Lost` then.
         """
 
         def serve(shard: Shard) -> None:
@@ -112,18 +126,17 @@ class Shards(_Shards[Shard], Blocking):
                 work(shard)
             shard._claim.abandon()
 
-        threads: list[threading.Thread] = []
+        threads: dict[threading.Thread, Shard] = {}
         try:
             while True:
                 with _continuing():
-                    thread = threading.Thread(target=serve, args=[self.acquire()])
-                    thread.daemon = True
+                    shard = self.acquire()
+                    thread = threading.Thread(target=serve, args=[shard], daemon=True)
                     thread.start()
-                    threads = [thread, *filter(threading.Thread.is_alive, threads)]
+                    threads = {it: own for it, own in threads.items() if it.is_alive()}
+                    threads[thread] = shard
         except Lost as error:
-            if error.cause != "ended":
-                threads.clear()  # they hang, and have lost their shards
-                raise
+            self._take_hanging(error, threads)
         finally:
             self.leave()
             for thread in threads:
@@ -145,20 +158,18 @@ class AsyncShards(_Shards[AsyncShard], Asynchronous):
 
         def start(shard: AsyncShard) -> None:
             task = asyncio.create_task(serve(shard))
-            tasks.add(task)
-            task.add_done_callback(tasks.discard)
+            tasks[task] = shard
+            task.add_done_callback(lambda _: tasks.pop(task, None))
             task.add_done_callback(lambda _: shard._claim.abandon())
 
-        tasks: set[asyncio.Task[None]] = set()
+        tasks: dict[asyncio.Task[None], AsyncShard] = {}
         try:
             while True:
                 with _continuing():
                     start(await self.acquire())
         except Lost as error:
-            if error.cause != "ended":
-                for task in tasks:  # they hang, and have lost their shards
-                    task.cancel()
-                raise
+            for task in self._take_hanging(error, tasks):
+                task.cancel()
         finally:
             self.leave()
             await asyncio.gather(*tasks, return_exceptions=True)

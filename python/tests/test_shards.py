@@ -125,8 +125,19 @@ def test_a_cancellation_waits_for_the_tasks_and_frees_the_shards(node):
 
 
 def test_work_that_hangs_ends_the_run_of_a_client_with_a_watchdog(node):
-    with pytest.raises(RequestError, match="keep_alive"):
-        SharedClient(node, watchdog=0.3).shards("work", 2).run(lambda _: threading.Event().wait())
+    finished = []
+
+    def work(shard):
+        if shard.number == 1:
+            threading.Event().wait()
+        while not shard.is_wanted_back():
+            shard.keep_alive()
+            time.sleep(0.01)
+        finished.append(shard.number)
+
+    with pytest.raises(RequestError, match=r"shards \[1\] of 'work' hangs: .*keep_alive"):
+        SharedClient(node, watchdog=2, timeout=2).shards("work", 2).run(work)
+    assert finished == [0]
     eventually(lambda: SharedClient(node).list() == [])
 
 

@@ -245,3 +245,23 @@ fn after_an_outage_each_process_gets_its_shards_again_but_only_after_their_drop(
     settle(&all.each_ref(), &[2, 2, 3, 3]);
     assert_eq!(numbers(), before);
 }
+
+#[test]
+fn a_shard_that_its_process_never_drops_keeps_no_other_one_from_an_owner() {
+    let cluster = builder(1, json!({})).start();
+    let shared = member(&cluster, 0);
+    let [a, b] = [shared.clone(), shared.clone()].map(Process::start);
+    settle(&[&a, &b], &[5, 5]);
+    let _stuck = [&a, &b].map(|process| {
+        let shard = process.held.lock().pop().unwrap();
+        let lock = shared.lock(format!("shards:work/{}", shard.number()));
+        assert_eq!(lock.break_lock(shard.token()).wait(), Ok(true));
+        shard.lost().wait().unwrap();
+        shard
+    });
+    [&a, &b].iter().for_each(|process| process.held.lock().clear());
+    until("an owner for each shard", || {
+        [&a, &b].iter().for_each(|it| it.held.lock().retain(|shard| !shard.is_wanted_back()));
+        a.tokens().len() + b.tokens().len() == COUNT as usize
+    });
+}

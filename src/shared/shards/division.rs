@@ -44,6 +44,13 @@ pub struct Share {
     rank: (usize, usize),
 }
 
+impl Share {
+    /// Orders the free shards, so that each process starts at another one.
+    pub fn rotate(&self, free: &mut [u32]) {
+        free.rotate_left(free.len() * self.rank.0 / self.rank.1);
+    }
+}
+
 /// A copy of the map. `since` is set in all records.
 #[derive(Default)]
 pub struct Division {
@@ -77,6 +84,11 @@ impl Division {
         self.seats.len()
     }
 
+    /// Returns the token of the key of a shard, unless it is free.
+    pub fn key_token(&self, number: u32) -> Option<u64> {
+        self.shards.get(&number)?.since
+    }
+
     /// Returns the count of a process that disagrees with this one, and has come before it.
     pub fn earlier_count(&self, count: u32, since: u64) -> Option<u32> {
         let is_earlier = |it: &&Record| it.count != count && it.since < Some(since);
@@ -94,16 +106,11 @@ impl Division {
         Some(Share { size: share_size(count, &limits, rank), rank: (rank, seats.len()) })
     }
 
-    /// Returns the free shards in the order in which to ask for them. Each process starts at another one.
-    pub fn free(&self, count: u32, share: &Share) -> Vec<u32> {
+    /// Returns the free shards.
+    pub fn free(&self, count: u32) -> Vec<u32> {
         // With two counts, different numbers can stand for the same work.
         let may_take = self.shards.values().all(|record| record.count == count);
-        let mut free =
-            Vec::from_iter((0..count).filter(|it| may_take && !self.shards.contains_key(it)));
-        let (rank, seats) = share.rank;
-        let first = free.len() * rank / seats;
-        free.rotate_left(first);
-        free
+        (0..count).filter(|it| may_take && !self.shards.contains_key(it)).collect()
     }
 }
 

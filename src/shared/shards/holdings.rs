@@ -27,7 +27,7 @@ use crate::shared::map::{HeldKey, Map};
 use crate::shared::queue::DEFAULT_DELAYS_MS;
 
 use super::calls::{CallGuard, Calls};
-use super::division::{Record, shard_key};
+use super::division::{Division, Record, shard_key};
 
 /// Time after which a shard that is still wanted back is logged. If it is lost, other processes may take it then.
 const LONG_TIME: Duration = Duration::from_secs(30);
@@ -146,6 +146,8 @@ pub struct Holdings {
     failures: BTreeMap<u32, Failures>,
     /// The shards that were lost against the will of this process. It asks for them first.
     former: BTreeSet<u32>,
+    /// The token of the last key of each shard.
+    key_tokens: BTreeMap<u32, u64>,
 }
 
 impl Holdings {
@@ -168,6 +170,7 @@ impl Holdings {
             work: BTreeMap::new(),
             failures: BTreeMap::new(),
             former: BTreeSet::new(),
+            key_tokens: BTreeMap::new(),
         }
     }
 
@@ -180,8 +183,12 @@ impl Holdings {
         self.work.values().any(|work| work.is_stuck)
     }
 
-    pub fn former(&self) -> impl Iterator<Item = u32> {
-        self.former.iter().copied()
+    /// Returns its former shards that no other process has. After an outage, the cluster may still keep their keys.
+    pub fn former(&self, division: &Division) -> BTreeSet<u32> {
+        let is_own = |it: &u32| {
+            division.key_token(*it).is_none_or(|token| self.key_tokens.get(it) == Some(&token))
+        };
+        self.former.iter().copied().filter(is_own).collect()
     }
 
     pub fn may_ask_for(&self, number: u32) -> bool {
@@ -189,8 +196,8 @@ impl Holdings {
     }
 
     /// Takes the key of a shard. The calls run at the same time, so that their lock delays overlap.
-    pub fn reserve(&mut self, number: u32) {
-        let key = match self.former.contains(&number) {
+    pub fn reserve(&mut self, number: u32, division: &Division) {
+        let key = match division.key_token(number).is_some() {
             true => self.map.try_resume(&shard_key(number), &self.record),
             false => self.map.try_hold(&shard_key(number), &self.record),
         };
@@ -296,6 +303,7 @@ impl Holdings {
                     self.former.remove(&number);
                     return Err(Setback::Refused(number));
                 };
+                self.key_tokens.insert(number, key.token());
                 let loss = self.start(number, key.lost().map(|_| Event::KeyLost));
                 *self.slot(number) =
                     Slot { stage: Stage::Reserved, call: None, key: Some((*key, loss)) };

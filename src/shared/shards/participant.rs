@@ -255,17 +255,13 @@ impl Participant {
                     .iter_mut()
                     .for_each(|it| _ = it.ends_at.get_or_insert(now + RETURN_TIME));
             }
-            Event::SeatLost => self.leave_seat(),
+            Event::SeatLost => {
+                let earlier = self.comeback.as_ref().map_or(0, |it| it.seats);
+                let seats = earlier.max(self.division.seats());
+                (self.seat, self.comeback) = (None, Some(Comeback { seats, ends_at: None }));
+            }
         }
         Ok(())
-    }
-
-    fn leave_seat(&mut self) {
-        if self.seat.take().is_some_and(|seat| seat.held.is_some()) {
-            let earlier = self.comeback.as_ref().map_or(0, |it| it.seats);
-            self.comeback =
-                Some(Comeback { seats: earlier.max(self.division.seats()), ends_at: None });
-        }
     }
 
     fn on_setback(&mut self, setback: Setback, now: Duration) {
@@ -311,13 +307,11 @@ impl Participant {
         if self.asked_at.is_none() {
             self.holdings.drop_unused();
         }
-        // A share with room would leave a stuck shard without an owner.
-        let takes_more = self.asked_at.is_some() && !self.holdings.is_stuck();
-        let limit = (!takes_more).then(|| self.holdings.kept() as u32);
-        if limit == Some(0) {
-            self.leave_seat();
-            self.watch = None;
-            self.comeback.take_if(|_| self.asked_at.is_none());
+        // If only a stuck shard is left, room in this share would keep the others from taking it.
+        let is_blocked = self.holdings.is_stuck() && self.takeable().iter().all(Vec::is_empty);
+        let limit = (self.asked_at.is_none() || is_blocked).then(|| self.holdings.kept() as u32);
+        if limit == Some(0) && self.asked_at.is_none() {
+            (self.seat, self.watch, self.comeback) = (None, None, None);
         } else if !self.is_paused {
             self.keep_seat(limit);
         }
@@ -329,7 +323,7 @@ impl Participant {
                     self.map.name, self.count
                 )));
             }
-            self.follow_share(since, takes_more, now);
+            self.follow_share(since, now);
         }
         while !self.waiters.is_empty()
             && let Some(grant) = self.holdings.grant(now)
@@ -362,20 +356,29 @@ impl Participant {
     }
 
     /// Recalls the shards beyond the share of the seat with this first version, or asks for further ones.
-    fn follow_share(&mut self, since: u64, takes_more: bool, now: Duration) {
+    fn follow_share(&mut self, since: u64, now: Duration) {
         let Some(share) = self.division.share(self.count, since) else { return };
         self.holdings.keep_at_most(share.size, now);
         let missing = share.size.saturating_sub(self.holdings.kept());
-        if missing == 0 || !takes_more || self.is_paused || self.waiters.is_empty() {
+        if missing == 0 || self.is_paused || self.waiters.is_empty() {
             return;
         }
-        let awaits_others =
-            self.comeback.as_ref().is_some_and(|it| self.division.seats() < it.seats);
-        let former = BTreeSet::from_iter(self.holdings.former());
-        let free = self.division.free(self.count, &share).into_iter();
-        let others = free.filter(|it| !awaits_others && !former.contains(it));
-        let is_new = |it: &u32| self.holdings.may_ask_for(*it) && !self.refused.contains(it);
-        let wanted = former.iter().copied().chain(others).filter(is_new).take(missing);
-        Vec::from_iter(wanted).into_iter().for_each(|number| self.holdings.reserve(number));
+        let [former, mut others] = self.takeable();
+        if self.comeback.as_ref().is_some_and(|it| self.division.seats() < it.seats) {
+            others.clear();
+        }
+        share.rotate(&mut others);
+        let wanted = former.into_iter().chain(others).filter(|it| !self.refused.contains(it));
+        wanted.take(missing).for_each(|number| self.holdings.reserve(number, &self.division));
+    }
+
+    /// Returns the former shards for which this process may ask, and the other ones.
+    fn takeable(&self) -> [Vec<u32>; 2] {
+        let former = self.holdings.former(&self.division);
+        let mut others = self.division.free(self.count);
+        others.retain(|number| !former.contains(number));
+        let mut lists = [Vec::from_iter(former), others];
+        lists.iter_mut().for_each(|list| list.retain(|it| self.holdings.may_ask_for(*it)));
+        lists
     }
 }

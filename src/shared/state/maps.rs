@@ -204,18 +204,14 @@ impl Maps {
         let end = self.keys(map, prefix).nth(count).expect("a further key").0.clone();
         let state = self.by_name.get_mut(map).expect("a map with keys");
         let removed = take_range(&mut state.items, prefix, &*end);
-        let (mut bytes, mut versions) = (0, Vec::with_capacity(count));
+        let mut bytes = 0;
         for (key, item) in &removed {
             bytes += cost_of(map, key, item.value.as_ref());
-            match item.value {
-                Some(_) => versions.push(item.version),
-                None => _ = state.items.insert(key.clone(), item.clone()),
+            if item.value.is_none() {
+                state.items.insert(key.clone(), item.clone());
             }
         }
-        // This reads no key, because each one would be a cache miss.
-        versions.sort_unstable();
-        let mut versions = versions.into_iter().peekable();
-        let changes = take_if(&mut state.by_version, |(it, _)| versions.next_if_eq(it).is_some());
+        let changes = state.take_changes(&removed);
         (state.len, journal.bytes) = (state.len - count, journal.bytes - bytes);
         self.large.resize(map, &mut state.bytes, 0, bytes);
         journal.changes.push(Topic::ALL);
@@ -332,6 +328,21 @@ impl MapState {
     fn with_prefix(&self, prefix: &str) -> Range<'_, Text, Item> {
         let end = text_after(prefix);
         self.items.range::<str, _>((Included(prefix), end.as_deref().map_or(Unbounded, Excluded)))
+    }
+
+    /// Removes the changes of these former items, and returns their memory. It reads none of their keys,
+    /// because each one would be a cache miss.
+    fn take_changes(&mut self, removed: &BTreeMap<Text, Item>) -> Box<dyn Send> {
+        if self.items.len() < removed.len() / 8 {
+            let change = |item: &Item| (item.version, self.by_version[&item.version].clone());
+            let rest = self.items.values().map(change).collect();
+            return Box::new(std::mem::replace(&mut self.by_version, rest));
+        }
+        let live = removed.values().filter(|item| item.value.is_some());
+        let mut versions = Vec::from_iter(live.map(|item| item.version));
+        versions.sort_unstable();
+        let mut versions = versions.into_iter().peekable();
+        Box::new(take_if(&mut self.by_version, |(it, _)| versions.next_if_eq(it).is_some()))
     }
 
     fn changes_after(&self, after: u64) -> impl Iterator<Item = &Change> + Clone {

@@ -574,9 +574,9 @@ proptest! {
 /// Nodes of earlier releases remove each key by itself, and compare their states with this one.
 #[test]
 fn a_large_removal_has_the_same_result_as_single_ones() {
-    for (prefix, others) in [("", 0), ("a/", 50), ("a/", 15_000)] {
+    for (prefix, count, others) in [("", 95_000, 0), ("a/", 12_000, 50), ("a/", 12_000, 15_000)] {
         let mut state = Shared::default();
-        let keys = (0..12_000).map(|it| format!("a/{}", it * 7919 % 12_000));
+        let keys = (0..count).map(|it: u64| format!("a/{}", it * 7919 % count));
         for (number, key) in keys.chain((0..others).map(|it| format!("b/{it}"))).enumerate() {
             write(&mut state, &key, Some("1".into()), (number % 3 == 0).then_some(500)).unwrap();
         }
@@ -592,7 +592,7 @@ fn a_large_removal_has_the_same_result_as_single_ones() {
             write(&mut expected, &key, None, None).unwrap();
         }
         let removal = Action::RemovePrefix { map: "m".into(), prefix: prefix.into() };
-        assert_eq!(run(&mut state, removal), Ok(json!(11_998)));
+        assert_eq!(run(&mut state, removal), Ok(json!(count - 2)));
         assert!(state.journal.changes.contains(&Topic::ALL), "a watch of one key would sleep");
         for ms in [0, 1, 1_000] {
             assert!(state.save() == expected.save(), "{prefix:?} beside {others} keys");
