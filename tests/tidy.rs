@@ -353,11 +353,11 @@ fn simulated_code_does_not_depend_on_the_system() {
     assert!(found.is_empty(), "a simulation depends on the system:\n{}", found.join("\n"));
 }
 
-/// The chapter "Architecture" describes the path of a request with existing files and functions.
+/// `CONTRIBUTING.md` describes the path of a request with existing files and functions.
 #[test]
 fn documented_path_of_a_request_exists() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let text = fs::read_to_string(path.join("../docs/architecture.md")).expect("the chapter");
+    let text = fs::read_to_string(path.join("../CONTRIBUTING.md")).expect("the page");
     let (_, section) = text.split_once("# The path of a request").expect("the section");
     let (section, _) = section.split_once("\n## ").expect("the next section");
     let mut files = BTreeMap::new();

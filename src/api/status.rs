@@ -116,7 +116,7 @@ pub struct Status {
     /// ([`Config::program_version`](crate::Config::program_version)). After the start of a program,
     /// this is the version in its last snapshot, or 0, until the node has contact with a majority.
     pub program_version: u32,
-    /// The committed [feature level](crate::guide::operations#upgrades) of the cluster, as far as this
+    /// The committed [feature level](crate::guide::upgrades) of the cluster, as far as this
     /// node knows. 0 if it knows none.
     pub feature_level: u32,
     /// Number of requests of this node that have not been answered yet.

@@ -56,7 +56,7 @@
 //!
 //! # Differences from the Raft paper
 //!
-//! `docs/architecture.md` lists them, together with those of `cluster`.
+//! `CONTRIBUTING.md` lists them, together with those of `cluster`.
 
 pub mod check_quorum;
 mod commit_notifier;

@@ -267,7 +267,7 @@ fn fill_windows(window: usize, sync_ms: u64, windows: usize) -> (World, usize) {
 }
 
 /// Durable acknowledgements and replies to heartbeats make room in the send window.
-/// `performance.md` states this limit.
+/// `docs/limits.md` states this limit.
 #[test]
 fn a_follower_receives_one_send_window_per_sync_or_heartbeat() {
     for (window, sync_ms) in [(256 << 10, 300), (1 << 20, 50), (1 << 20, 10)] {
