@@ -68,7 +68,7 @@ pub enum Health {
         index: u64,
     },
     /// The state of the node lacks commands that it could not decode, and that no node had checked.
-    /// See [`guide::state_machines`](crate::guide::state_machines#commands-that-cannot-be-decoded).
+    /// If its state is acceptable without them, set the key `accept_skipped_until`.
     #[non_exhaustive]
     SkippedCommands {
         /// The number of the last skipped command, for the key `accept_skipped_until`.
@@ -84,6 +84,18 @@ pub enum Health {
     /// Nodes that should belong to the cluster of this node belong to another one, and this cluster
     /// is not clearly the real one. The node refuses commands and linearizable queries. See
     /// [`guide::troubleshooting`](crate::guide::troubleshooting#two-clusters).
+    ///
+    /// It also refuses claims, and its locks are lost. Status, local reads, changes of the members and
+    /// backups still work, so that you can repair the cluster.
+    ///
+    /// | observation | the node stays ready, and only logs a warning |
+    /// |---|---|
+    /// | A voter in its config file answers, and belongs to another cluster | if its cluster has more voters than the file names outside of it, and most voters of the file are not in other clusters. Removed members do not count |
+    /// | An unknown leader with the same key `cluster` counts it among its voters | if its cluster has several voters |
+    ///
+    /// The node serves again five seconds after the last message of the other cluster, or after the
+    /// longest election timeout if that is longer. After the start of a restored node, requests wait
+    /// until the other voters of its file have answered, for at most two seconds or this timeout.
     #[non_exhaustive]
     Split {
         /// Names of the nodes of the other cluster.
@@ -96,7 +108,11 @@ pub enum Health {
         /// Time for which it must answer the leader until it is up again, in milliseconds.
         wait_ms: u64,
     },
-    /// The node was removed from its cluster.
+    /// The node was removed from its cluster. Add it again, or stop it. A worker joins again after a
+    /// restart.
+    ///
+    /// If the others still list its name as a member, it has run with another directory or without one
+    /// in the meantime. Start it with the newer directory, or an empty one.
     Removed,
     /// The node has failed, and does not recover on its own.
     #[non_exhaustive]

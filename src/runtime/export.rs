@@ -77,7 +77,7 @@ impl fmt::Display for Export {
 /// it is notified that all old members are down, and of the restore
 /// ([`on_cluster_restore`](crate::StateMachine::on_cluster_restore)).
 ///
-/// The new cluster starts at the highest [feature level](crate::guide::operations#upgrades) of its
+/// The new cluster starts at the highest [feature level](crate::guide::upgrades#feature-levels) of its
 /// first node. If nodes of the previous release must join, set `max_feature_level` before this node
 /// opens the directory.
 ///

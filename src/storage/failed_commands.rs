@@ -32,6 +32,10 @@ const SKIP: &str = "skip-";
 /// gets an error. Blocks until the decision is durable. See
 /// [`guide::troubleshooting`](crate::guide::troubleshooting#skip-a-command).
 ///
+/// At its next start, the node logs a warning and saves a snapshot, so new members never meet the
+/// entry. The decision is the empty file `skip-INDEX-TERM` in the directory, which an export copies.
+/// To undo it, delete this file before you start any node.
+///
 /// # Errors
 ///
 /// - [`Error::Io`]: The node is running, or the directory cannot be read or written.

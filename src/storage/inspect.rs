@@ -47,6 +47,14 @@ use super::{node_file, obsolete, snapshots};
 /// node may seem to end with an unfinished write. If the node replaces its files faster than they
 /// can be read, the result is `false`.
 ///
+/// A node keeps the files `obsolete-*` of a former log until another log becomes obsolete. To inspect
+/// them, move them to another directory and remove the prefix.
+///
+/// One kind of damage looks like an unfinished write: the last blocks of the log are lost, and the node
+/// was killed or lost power within 50 ms after it wrote them. After a power failure, this can also
+/// affect a node that was idle for less than a second. The node then lacks these entries. The other
+/// nodes that acknowledged them still have them.
+///
 /// # Errors
 ///
 /// Returns an error if the directory cannot be read or `out` cannot be written.

@@ -67,7 +67,7 @@ pub(crate) use self::settings::{
 /// is created. Cloning is cheap.
 ///
 /// By default, nodes store their logs in the directory [`data`](Config#paths). With other addresses than
-/// loopback, they need a [secret](crate::guide::security), and a request to
+/// loopback, they need a [secret](crate::guide::production#the-secret), and a request to
 /// [bootstrap](crate::Request::bootstrap). [`RaftNode::new`](crate::RaftNode::new) checks
 /// the secret, so a program can add it with [`with`](Config::with).
 ///
@@ -91,8 +91,22 @@ pub(crate) use self::settings::{
 #[doc = include_str!("../../../docs/config_keys.md")]
 ///
 /// A map of names to nodes, without the key `nodes`, is also valid. This is the format of
-/// raft-lite. All settings then have their default values. Unknown and duplicate keys are errors.
-/// [`guide::configuration`](crate::guide::configuration#syntax) describes comments and durations.
+/// raft-lite. All settings then have their default values.
+///
+/// `Config` implements `Deserialize`, so it can be a field of your program's own config, also in TOML
+/// or YAML.
+///
+/// # Syntax
+///
+/// | topic | accepted |
+/// |---|---|
+/// | Encoding | UTF-8, or UTF-16 with a byte order mark, also for `secret_file` |
+/// | Comments | `//`, `/* */` and `#`. The keys `$schema`, `$comment` and `comment`, and keys that start with `_`, `#` or `//`, are ignored unless they name a node |
+/// | Commas | A comma may follow the last item of an object or a list |
+/// | Numbers and booleans | `50` or `"50"`, `false` or `"false"` |
+/// | Durations | For keys that end with `_ms` or `_us`: also `"5s"`, `"1.5s"` or `"1m30s"`, with the units `us`, `ms`, `s`, `m`, `h`, `d` and `w` |
+///
+/// Unknown keys, duplicate keys and `null` are errors.
 ///
 /// # Nodes
 ///
@@ -114,6 +128,42 @@ pub(crate) use self::settings::{
 /// do not compare their values. While a node without this key leads, the nodes receive only the
 /// ticks that the state machine [requests](crate::StateMachine::next_tick).
 ///
+/// The keys `ip` and `host` both accept a name or an IP address, with or without a port. The other
+/// nodes resolve a name when they start, and again while its node is silent. If the file and the log
+/// contain different addresses, the nodes try both, and the leader records the one that answers.
+/// Without a port, `listen` uses that of the node. [`listen_at`](Config::listen_at) overrides the key.
+///
+/// # Priorities
+///
+/// Only the `priority` in a voter's own config counts.
+///
+/// - A node that has led for 10 s hands over to a voter with a higher priority. This voter must have
+///   been up for 10 s, have caught up, and have a working state machine. If a still better voter is
+///   up, the leader waits 10 s longer for that one.
+/// - Each attempt interrupts the commits briefly. So after a failed one, the leader pauses for 10 s.
+///   The pause doubles, up to 10 minutes.
+/// - A voter with priority 0 postpones its elections by one timeout. It can still win, because it may
+///   have the only complete log. It then hands over without waiting for 10 s.
+/// - A [transfer](crate::Request::transfer_leadership) accepts a voter of any priority. After each
+///   transfer or handover, the new leader keeps its role for 30 s, unless a preferred voter comes up
+///   in this time.
+/// - A leader that stops chooses the highest priority among the voters with all committed entries.
+///
+/// # Slow disks and networks
+///
+/// A leader steps down if a sync exceeds the greater of these limits, at most ten seconds:
+///
+/// - five times the maximum election timeout
+/// - 16 times the duration of its last write, plus one second for each 4 MB that it is writing
+///
+/// The time starts again after a suspension of the process. Most writes need one sync, but a new
+/// segment of the log needs seven. With syncs of more than a second, requests can then time out.
+///
+/// The two election timeouts should differ by several round trips, so that nodes rarely start
+/// elections at once. If replies take longer than the election timeout, nodes wait longer than
+/// configured, and an election takes seconds. If `heartbeat_ms` differs between nodes, a follower
+/// uses the longer of its own and the leader's for its [health](crate::Status::health).
+///
 /// # Paths
 ///
 /// A relative path in a file is relative to the directory of this file; symbolic links are not
@@ -123,8 +173,12 @@ pub(crate) use self::settings::{
 /// of `data_dir`, which is `data`. Creating a config does not create a directory, and `data_dir` does
 /// not have to exist.
 ///
-/// Variables and `~` are not expanded. A path that contains a variable, or starts or ends with a
-/// space, is an error unless it already contains data.
+/// Variables and `~` are not expanded, so a path must not start with `~`. A path that contains a
+/// variable, or starts or ends with a space, is an error unless it already contains data.
+///
+/// Learners store their logs like voters, because a request can make them voters. A worker has a
+/// directory only if its config names a `data_dir`. It can have a new name at each start, so its
+/// directories would fill the disk.
 ///
 /// Unless `data_dir` is `false`, the names of the nodes are also names of directories: they must not
 /// contain `/` or `\`, start with a dot, or differ only in upper and lower case. On Windows, they must
@@ -395,7 +449,7 @@ impl Config {
     /// agrees on the lowest version among all members, and
     /// [`Status::program_version`](crate::Status::program_version) returns it. Send new commands
     /// only after this agreed version has increased. It never decreases, so a node with a lower
-    /// version stops with an error. See [`guide::operations`](crate::guide::operations#upgrades).
+    /// version stops with an error. See [`guide::upgrades`](crate::guide::upgrades#feature-levels).
     ///
     /// If the config also contains the key `program_version`, the lower version counts.
     ///
@@ -511,15 +565,28 @@ impl Config {
     ///
     /// The function is called when a node is created, when it is started again after a stop, and
     /// when it has to continue with an empty log. In a new cluster, its result is the
-    /// [initial state](crate::guide::state_machines#the-initial-state), which may contain data. At
+    /// [initial state](crate::guide::state_machines#existing-data), which may contain data. At
     /// each later start, and in each new member, a snapshot replaces it. So the state can be stored
     /// outside of the state machine, for example in an `Arc` or in a database.
     ///
     /// A log in memory ends with its node. If you create such a node again with a clone of this
     /// config, it returns to the initial state that it had the first time.
     ///
-    /// All nodes of a cluster must use the same state machine. A second call of this method
-    /// replaces the function. Other clones of this config are not changed.
+    /// A second call of this method replaces the function. Other clones of this config are not changed.
+    ///
+    /// All nodes of a cluster must use the same state machine. If the names of two types differ, the
+    /// nodes only log a warning, because an upgrade can rename a type. If only one of two nodes has a
+    /// state machine, these rules protect the state:
+    ///
+    /// - Voters that differ do not bootstrap a cluster.
+    /// - The two nodes exchange entries, but no snapshots. So a rolling restart can add a state machine
+    ///   until the first snapshot, but cannot remove one.
+    /// - A leader with a state machine does not make the other node a voter or the leader.
+    /// - A voter with a state machine elects the other node only if that node has a newer log, and the
+    ///   voters with a state machine and a log are not a majority.
+    ///
+    /// To correct such a node, start it with the same program as the others. If it has saved a snapshot
+    /// without a state machine, it also needs an empty directory.
     ///
     /// ```
     /// # use kontiki::{BoxError, Config, Entry, RaftNode, Request, StateMachine};
