@@ -17,6 +17,9 @@ use crate::types::encoding::output::Output;
 /// or the bytes that the client sent. JSON is parsed on demand. See [`new`](Entry::new) and
 /// [`parse`](Entry::parse) for examples.
 ///
+/// Do not keep an entry in your state: it shares the memory of its message, which can be much larger.
+/// Copy its [`bytes`](Entry::bytes) instead.
+///
 /// Two entries are equal if they have the same index, term, id and JSON text or bytes.
 #[derive(Clone)]
 pub struct Entry {
@@ -124,7 +127,7 @@ impl Entry {
         self.program_version
     }
 
-    /// Returns the [feature level](crate::guide::operations#upgrades) of the cluster at this point of
+    /// Returns the [feature level](crate::guide::upgrades#compatibility) of the cluster at this point of
     /// the log. It is the same on all nodes that apply the entry. Returns `u32::MAX` for an entry
     /// from [`new`](Entry::new), and may do so for the entry in a [`Status`](crate::Status).
     #[doc(hidden)]

@@ -11,7 +11,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// An error of a config or a node.
 ///
 /// After an error, nothing has been changed, and nothing is left running.
-/// [`guide::troubleshooting`](crate::guide::troubleshooting) describes what to do about each error.
+/// [`guide::troubleshooting`](crate::guide::troubleshooting) describes the errors whose message lacks a remedy.
 ///
 /// ```
 /// use kontiki::{Config, Error};

@@ -326,7 +326,7 @@ impl Request {
         }))
     }
 
-    /// Creates a request to [create the cluster](crate::guide::getting_started#bootstrap-the-first-start),
+    /// Creates a request to [create the cluster](crate::guide::production#bootstrap),
     /// like `kontiki bootstrap`. Nodes with logs on disk need it once, unless all addresses are loopback.
     /// Any node accepts it. The reply arrives when the cluster has a leader, and its value is null.
     ///
@@ -344,7 +344,7 @@ impl Request {
     /// It first joins as a learner, and becomes a voter when it has caught up. The reply arrives
     /// when the promotion to a voter is committed. If this takes longer than the request timeout,
     /// the request ends with [`RequestError::Unknown`], but the node continues to join. The
-    /// [guide](crate::guide::membership#add-a-member) describes nodes that cannot catch up.
+    /// [guide](crate::guide::operations#members) has the steps.
     ///
     /// # Membership changes
     ///
@@ -426,6 +426,10 @@ impl Request {
     /// if `apply` is not deterministic. The leader also
     /// [compares them by itself](crate::guide::state_machines#comparing-the-states).
     ///
+    /// Each member adds one entry to the log for this, and an idle cluster writes nothing. These
+    /// comparisons are at least a hundred times as far apart as the slowest member needs for its hash. If no
+    /// state has a majority, the nodes repeat the comparison each 30 s, and serve again if they are equal.
+    ///
     /// The `value` of the [`Reply`](crate::Reply) lists the names of the members:
     ///
     /// - `equal`: The member has the same state as a majority of the voters.
@@ -493,8 +497,18 @@ impl Request {
 
     /// Sets the request id of a command, which has 1 to 256 bytes. As long as the cluster remembers
     /// the id, only the first command with this id takes effect. A retry at any node returns the
-    /// first reply. [Another command](crate::guide::requests#one-id-for-one-command) with this id ends
+    /// first reply. Another command with this id ends
     /// with [`RequestError::Refused`]. If this method is called several times, the last id is used.
+    ///
+    /// The cluster stores a hash of the command with its id. Only the order of the fields in JSON may
+    /// differ, as that of a `HashMap` does. A `HashSet` is a list in JSON, so use a `BTreeSet` in a command
+    /// that another process may repeat. An id from below
+    /// [feature level 4](crate::guide::upgrades#compatibility) has no hash, so each command with it counts
+    /// as a retry.
+    ///
+    /// An attempt that has ended cannot be committed after its id was forgotten. The cluster may drop a
+    /// reply while it still remembers the id, and a retry then ends with [`RequestError::NoReply`]. Ids
+    /// that start with `~`, 16 hexadecimal digits and `-` are reserved for remote clients.
     ///
     /// Only commands have request ids. If you set the id of another request, `client_request`
     /// returns [`RequestError::Invalid`].
@@ -589,6 +603,9 @@ impl Request {
     ///
     /// Urgent commands keep their order among themselves. Other requests, queries with
     /// [`after_commands`](Request::after_commands), and requests of a member ignore this option.
+    ///
+    /// In each direction, an urgent request waits only for the data that is on its way, and for one further
+    /// value. So choose a lease of at least twice the time for your longest value and a round trip.
     pub fn urgent(mut self) -> Request {
         self.is_urgent = true;
         self

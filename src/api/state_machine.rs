@@ -48,7 +48,7 @@ impl std::error::Error for Undecodable {}
 /// [`Config::state_machine`](crate::Config::state_machine). Each node creates its own instance. The
 /// node applies entries and answers queries in a separate thread, one after the other. A slow
 /// function delays the replies and the [`stop`](crate::RaftNode::stop) of this node, but not its
-/// heartbeats. The config key [`inline_apply_ms`](crate::guide::performance#state-machines) gives up
+/// heartbeats. The config key [`inline_apply_ms`](crate::guide::configuration) gives up
 /// this protection for faster commits. The following sections describe a node without this key.
 ///
 /// # Determinism
@@ -256,7 +256,51 @@ pub trait StateMachine: Any + Send {
     /// leader, the time since the last tick is lost. With `next_tick`, this is at most about a second.
     /// Without it, choose a `tick_ms` that is much shorter than the periods to measure. When a client
     /// starts a period, begin it with the next tick, because the last one may have been long ago.
-    /// [`guide::state_machines`](crate::guide::state_machines#data-that-expires) contains an example.
+    /// This shop cancels each reservation that is not paid in time:
+    ///
+    /// ```
+    /// use kontiki::{Entry, Fatal, Replicated};
+    /// use serde::{Deserialize, Serialize};
+    /// use std::{collections::BTreeMap, time::Duration};
+    ///
+    /// const TIME_TO_PAY: Duration = Duration::from_secs(600);
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// enum Command {
+    ///     Reserve(String),
+    ///     Pay(String),
+    /// }
+    ///
+    /// /// When each reservation ends. It is `None` until the next tick, because the previous tick may be
+    /// /// long past.
+    /// #[derive(Default, Serialize, Deserialize)]
+    /// struct Reservations(BTreeMap<String, Option<Duration>>);
+    ///
+    /// impl Replicated for Reservations {
+    ///     type Command = Command;
+    ///     type Reply = bool; // whether the order had a reservation
+    ///
+    ///     fn apply(&mut self, command: Command, _: &Entry) -> Result<bool, Fatal> {
+    ///         Ok(match command {
+    ///             Command::Reserve(order) => self.0.insert(order, None).is_some(),
+    ///             Command::Pay(order) => self.0.remove(&order).is_some(),
+    ///         })
+    ///     }
+    ///
+    ///     fn on_tick(&mut self, time: Duration, _: u64) {
+    ///         self.0.retain(|_, end| *end.get_or_insert(time + TIME_TO_PAY) > time);
+    ///     }
+    ///
+    ///     fn next_tick(&self) -> Option<Duration> {
+    ///         // Zero means as soon as possible. With many reservations, keep their ends sorted.
+    ///         self.0.values().map(|end| end.unwrap_or(Duration::ZERO)).min()
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// Do not build a lock in this way. Its owner must also notice the end in time, even if its computer
+    /// was suspended, and `Instant` does not count that time on Linux and macOS. The
+    /// [shared locks](crate::guide::shared#locks-and-elections) handle this.
     ///
     /// The leader skips ticks while it has not applied the previous one. So no node receives a tick
     /// while another function of the leader runs, such as a slow `snapshot`. If this takes three
@@ -324,12 +368,13 @@ pub trait StateMachine: Any + Send {
 
     /// Serializes the whole state for [`restore`](StateMachine::restore), in any format.
     ///
-    /// Called [when the log has grown](crate::guide::performance#when-a-node-saves-a-snapshot). When
+    /// Called [when the log has grown](crate::guide::state_machines#snapshots). When
     /// the snapshot is saved, old entries that it covers are deleted from the log. Nodes that are far
     /// behind receive the snapshot instead of the log. It can have up to 64 GiB.
     ///
-    /// Also called for the [initial state](crate::guide::state_machines#the-initial-state), after a
-    /// comparison of the states, and when the node stops.
+    /// Also called for the [initial state](crate::guide::state_machines#existing-data), after a
+    /// comparison of the states, and when the node stops, so that the next version of your program
+    /// applies no old commands.
     ///
     /// # Errors
     ///
@@ -398,6 +443,9 @@ pub trait StateMachine: Any + Send {
     /// By default, returns `None`, and the node hashes the bytes of
     /// [`state_view`](StateMachine::state_view) in another thread. Implement this function if equal
     /// states can have different bytes, for example because a snapshot lists a `HashMap`.
+    ///
+    /// A difference of these bytes is only logged. Each comparison reads the whole state, so a large one
+    /// needs a fast view, a checksum that each command updates, or a long `compare_every_ms`.
     fn digest(&self) -> Option<u64> {
         None
     }
@@ -450,6 +498,10 @@ pub trait StateMachine: Any + Send {
 
     /// Replaces the whole state with a snapshot. The snapshot may have been created by another
     /// node, or by an earlier version of the program.
+    ///
+    /// Each start restores the newest snapshot, unless [`applied`](StateMachine::applied) covers it. So
+    /// migrate a database at the end of this function. A member without a log answers no query before its
+    /// first restore, not even a local one, because its data may belong to another cluster.
     ///
     /// # Errors
     ///

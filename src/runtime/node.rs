@@ -106,11 +106,11 @@ impl RaftNode {
     /// # Errors
     ///
     /// After an error, nothing is left running, and the node has lost no data.
-    /// [`guide::troubleshooting`](crate::guide::troubleshooting) describes what to do about each
-    /// error.
+    /// [`guide::troubleshooting`](crate::guide::troubleshooting) describes the errors whose message
+    /// lacks a remedy.
     ///
     /// - [`Error::Config`]: The config is invalid, does not contain the name, or lacks a
-    ///   [secret](crate::guide::security) although an address is not loopback.
+    ///   [secret](crate::guide::production#the-secret) although an address is not loopback.
     /// - [`Error::Io`]: The address cannot be bound, the directory cannot be written or locked (for
     ///   example because another process uses it), the disk is full, or no thread can be created.
     /// - [`Error::Storage`]: The log is damaged, or belongs to another node or cluster.
@@ -171,6 +171,8 @@ impl RaftNode {
     ///
     /// If the program still has the guard of a lock from an earlier run of this node, the start first waits
     /// for its drop, but at most for the [lock delay](crate::guide::shared#when-an-owner-fails).
+    /// The cluster takes a restart as proof that the work has ended. A node cannot see the guards of another
+    /// process, so start a new process in the same directory only after the old one has exited.
     ///
     /// See [`RaftNode`] for an example.
     ///
@@ -233,9 +235,12 @@ impl RaftNode {
 
     /// Stops the node. It remains a member of the cluster.
     ///
-    /// It first refuses new commands, [ends the guards](crate::guide::shutdown#locks-and-jobs) of this node,
+    /// It first refuses new commands, [ends the guards](crate::guide::requests#shutdown) of this node,
     /// and waits up to 3 s for the pending commands of the program. It logs an error if some remain, or if a command
     /// has [failed unread](crate::guide::requests#results-that-nobody-reads).
+    /// It also waits for the commands of the other nodes and clients of its cluster in this process, because
+    /// these may need its vote. A member that still has the guard of a lock does not announce its stop, so
+    /// it is marked down after `failure_timeout_ms`.
     ///
     /// A leader then transfers its leadership to the voter with the highest priority
     /// among those that answer and have all committed entries, so that
@@ -256,7 +261,7 @@ impl RaftNode {
     /// and its directory. To avoid a deadlock, do not hold a lock that a callback of this node
     /// needs.
     ///
-    /// See [`RaftNode`] for an example, and [`guide::shutdown`](crate::guide::shutdown) for a clean
+    /// See [`RaftNode`] for an example, and [`guide::requests`](crate::guide::requests#shutdown) for a clean
     /// shutdown.
     pub fn stop(&self) {
         self.handle.ledger().log(self.handle.end(END_LIMIT));
@@ -264,6 +269,8 @@ impl RaftNode {
 
     /// Sends a request to the cluster. It blocks only a writer that
     /// [drops its results](crate::guide::requests#results-that-nobody-reads) and outruns the cluster.
+    /// While five eighths of a [limit](crate::guide::limits#limits) are in use, the write after a dropped
+    /// result waits for the earlier commands, but at most for its timeout. A callback of a node never waits.
     ///
     /// Any value that implements [`Serialize`](serde::Serialize) is a command to commit. See
     /// [`Request`] for the other kinds of requests. The node forwards the request to the leader,

@@ -43,7 +43,7 @@ const BACKUP_TIMEOUT_US: u64 = 3_600_000_000;
 const CHUNKS_IN_FLIGHT: usize = 8;
 
 /// A client of a cluster that is not a member. It has no log and no vote, and needs no entry in the
-/// config file. See the [guide](crate::guide::remote_clients).
+/// config file. See the [guide](crate::guide::requests#remote-clients).
 ///
 /// It is a cheap handle to a thread and a socket. Dropping the last clone [closes](Remote::close) the
 /// client: it blocks for up to 3 s while commands are pending, and logs an error if it gives any up.
@@ -60,6 +60,42 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 /// assert_eq!(cluster.client_request(Request::query(&()))?.wait()?.value, "a value");
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
+///
+/// # Differences from a node
+///
+/// The client changes its node if an answer is overdue by two election timeouts, but at least 0.6 s.
+///
+/// - A command with a request id ends with `Unknown` if the cluster commits 65,536 other ids while it is
+///   pending, because the cluster could then have forgotten an earlier copy.
+/// - A command that has timed out with `Unknown` may still wait at a node, and must not be applied after
+///   later commands. So if the client changes its node within a minute, it sends this command again first.
+/// - A local query with `after_commands` is linearizable, and needs a leader. Otherwise, a new node could
+///   lack the commands that the former one has answered.
+/// - A membership change ends with `Unknown` if its node becomes silent, because the client cannot safely
+///   repeat it. `kontiki status` shows the result.
+/// - A query or a watch is cancelled if you drop its reply.
+///
+/// Until an address has returned a challenge, a node stores nothing for it, and sends it no more bytes
+/// than it has received. Clients in other processes do not delay the `stop` of a node.
+///
+/// # The choice of the cluster
+///
+/// A node that has lost its disk can lead a [second cluster](crate::guide::troubleshooting#two-clusters),
+/// in which all writes would be lost. So the client compares the answers of the voters in its config.
+///
+/// | answers | a new client |
+/// |---|---|
+/// | More than half of the voters belong to one cluster | uses it, and logs a warning if it reports a split |
+/// | Fewer, and the others do not answer within 0.6 s | uses the cluster with the most voters, because the file may be outdated. It logs a warning if the file does not fit |
+/// | The same, but this cluster reports a split, or two are equally large | fails with `Unavailable`, which names the nodes |
+///
+/// A node *reports a split* while it sees another cluster. Unless its own cluster is clearly the real one,
+/// it also refuses commands and queries. A new client cannot recognize a second cluster while all other
+/// nodes are down.
+///
+/// A client that has seen a leader changes only to a cluster that was restored from its own: when this has
+/// most of the voters, or no old node answers. It then logs a warning. Commands that the former cluster
+/// had received end with `Unknown`. Watches start again, and locks and jobs are lost.
 #[derive(Clone)]
 pub struct Remote {
     backend: Arc<RemoteBackend>,
@@ -70,6 +106,10 @@ impl Remote {
     /// Creates a client of the cluster with this config. It contacts the nodes with the first
     /// request, which waits for them until its timeout. In place of a config or its path, it accepts
     /// a list of [addresses](Config::from_addresses).
+    ///
+    /// Without a file, the client has the default timeouts and `max_value_bytes`. If the cluster has other
+    /// values, a secret or a name, pass these keys to [`Config::with`]. On a slow path, the timeouts must
+    /// cover three round trips for a new connection, and about seven more for its first 200 kB.
     ///
     /// # Errors
     ///
@@ -96,7 +136,7 @@ impl Remote {
     }
 
     /// Ends the client and all its clones. It refuses new requests with
-    /// [`Stopped`](RequestError::Stopped), and [ends its guards](crate::guide::shutdown#locks-and-jobs). It
+    /// [`Stopped`](RequestError::Stopped), and [ends its guards](crate::guide::requests#shutdown). It
     /// then blocks until the pending commands have ended, but at most for `limit`. Later calls return `Ok`, and can
     /// shorten the wait of the first one.
     ///
@@ -119,7 +159,7 @@ impl Remote {
         Remote { backend: Arc::clone(&self.backend), handle: self.handle.weak() }
     }
 
-    /// Returns how often the client has [changed to another cluster](crate::guide::remote_clients#the-choice-of-the-cluster),
+    /// Returns how often the client has [changed to another cluster](Remote#the-choice-of-the-cluster),
     /// without blocking. After a change, indexes and versions from before have no meaning.
     pub fn cluster_changes(&self) -> u64 {
         self.backend.cluster_changes()
@@ -131,7 +171,7 @@ impl Remote {
         &self.backend.config
     }
 
-    /// Returns the [feature level](crate::guide::operations#upgrades) that the nodes have last
+    /// Returns the [feature level](crate::guide::upgrades#compatibility) that the nodes have last
     /// reported, without blocking. It is 0 before the first request.
     #[doc(hidden)]
     pub fn feature_level(&self) -> u32 {

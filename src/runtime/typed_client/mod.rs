@@ -37,6 +37,8 @@ const TRACKING: Tracking = Tracking::Write(&WriteKind::COMMAND);
 ///
 /// A client and its clones read their own writes: [`query`](Client::query) and [`ask`](Client::ask) see
 /// their earlier commands, even if nobody has waited for the replies.
+/// A new client also follows the commands that are pending at its creation, so you can create one for each
+/// call. Local reads and watches follow no commands.
 ///
 /// ```
 /// # use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
