@@ -1,6 +1,22 @@
 """Raft inside your process: replicated classes, locks, maps, queues and a failure detector.
 
 The manual is `docs/python.md` in the repository of Kontiki.
+
+Times are in seconds. Values are JSON: `dict` with `str` keys, `list`, `str`, `int` up to 64 bits,
+finite `float`, `bool` and `None`, at most 100 levels deep. Tuples in arguments and replies become
+lists. The structures also take an `int` of 128 bits, and sort the keys of a `dict` that you write.
+Anything else raises `TypeError` with the path of the value.
+
+`Map`, `Prefix`, `Queue` and `Job` are generic, as in `flags: Map[bool]`. This only informs the type
+checker, and nothing checks the stored values.
+
+Ctrl-C interrupts a wait within 0.1 s, but not `start` or `stop`. A wait for a claim first leaves
+its queue, for up to a second. With gevent, `start` and `stop` block the other greenlets.
+
+An exit stops all nodes and remote clients after the last `atexit` handler, and waits for a command
+that is running. Such a handler can use the blocking classes, or `wait`. A child of
+`multiprocessing` that ends by itself stops its own nodes and clients. The exit of a forked child
+has no effect on those of its parent. In a free-threaded build, the import enables the GIL.
 """
 
 from typing import TYPE_CHECKING

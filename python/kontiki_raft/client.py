@@ -79,6 +79,10 @@ class Client(_Client):
     `state` is needed unless the node was given a class. With `local`, queries read this node
     without asking the leader. With `request_id`, the client is for one command, which is applied
     once, even if it is sent again. Any other raises `Refused`.
+
+    After `timeout` seconds, a command raises `Unavailable` or `Unknown`, and a query `Unavailable`.
+    Type checkers take a client for an instance of the class, so they do not notice if you read a
+    plain attribute from it.
     """
 
     if TYPE_CHECKING:

@@ -18,10 +18,12 @@ class _Counter:
 
     @call
     def set(self, value: int) -> Pending[None]:
+        """Replaces the value."""
         return Pending(self._client.set(self.name, value), decode)
 
     @call
     def get(self) -> Pending[int]:
+        """Returns the value."""
         return Pending(self._client.count(self.name), decode)
 
 

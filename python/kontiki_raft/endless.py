@@ -75,6 +75,9 @@ class Endless(_Endless[T], Blocking):
 
     It raises the error instead if its client has a timeout. It always raises after its node has
     stopped, or its remote client was closed.
+
+    In an outage, it logs a warning every 10 s. The error after a stop or a close ends a daemon
+    thread without a traceback.
     """
 
     def __iter__(self) -> "Endless[T]":

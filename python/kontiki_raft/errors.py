@@ -80,11 +80,34 @@ class CloseError(Error):
 
 
 class CommandError(Error):
-    """A command or a query has raised an exception whose class this process has not imported."""
+    """A command or a query has raised an exception whose class this process has not imported.
+
+    It also replaces an exception that the caller cannot create, such as an `ExceptionGroup`. Any
+    other one arrives with its class, text, arguments and attributes. A value that JSON cannot keep
+    becomes its text. If `__str__` needs the real value, the caller receives a subclass with the
+    original text.
+    """
 
 
 class Fatal(BaseException):
-    """Raise it in a state machine to stop this node, for example after an error of its disk."""
+    """Raise it in a state machine to stop this node, for example after an error of its disk.
+
+    An error that depends on the machine must not become a reply, because the state of this node
+    would differ. So these exceptions also stop the node if they leave a command or a hook:
+
+        - `MemoryError` and `RecursionError`.
+        - An `OSError` with a number in `errno`, as the operating system raises it.
+        - An error of `sqlite3` for a database that is full, locked, corrupt or read-only, or that
+          it cannot open, read or write.
+        - Any exception with such an `OSError`, such an error of `sqlite3` or a `MemoryError` as its
+          cause or context, or in its group. This also holds after `raise ... from None`.
+
+    Repair the machine, and start the node again. It then applies the command.
+
+    Your own `raise FileNotFoundError("no such user")` has no `errno`, so it stays a reply. Do not
+    let an argument cause an error of the system, because all nodes would stop. If another library
+    reports a fault of the machine in its own way, catch the exception and raise `Fatal`.
+    """
 
 
 # The class for each kind of error of the native module. None of them may define `__init__`.

@@ -44,6 +44,10 @@ class RaftNode:
     """A node with the methods of raft-lite. `role` and `verbose` have no effect.
 
     Like raft-lite, it keeps its log in memory, unless the config has `nodes` and `data_dir`.
+
+    The first nine nodes vote, sorted by the length of their names and then by the names. Further
+    ones are learners, which have the same calls. The state keeps only the newest value, and the
+    newest entry for each `id_num`.
     """
 
     def __init__(

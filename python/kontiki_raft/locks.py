@@ -55,6 +55,7 @@ class _Guard(_Claim):
 
     @call
     def release(self) -> Pending[None]:
+        """Releases the lock. Raises `Lost` if it was lost before."""
         return self._finish()
 
     def _begin_block(self) -> None:
@@ -135,6 +136,7 @@ class _Lock(Generic[G]):
 
     @call
     def owner(self) -> Pending[Owner | None]:
+        """Returns the owner with its published `value`, or `None` if the lock is free."""
         return Pending(self._client.owner(self.name), _optional_owner)
 
     @call

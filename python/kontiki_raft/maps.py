@@ -61,6 +61,7 @@ class _HeldKey(_Claim):
 
     @call
     def release(self) -> Pending[None]:
+        """Removes the key. Raises `Lost` if it was lost before."""
         return self._finish()
 
 
@@ -145,9 +146,11 @@ class Prefix(_Prefix[V], Blocking, Mapping[str, V]):
         return {key: found.value for key, found in self.changes_since(0).changed.items()}
 
     def items(self) -> ItemsView[str, V]:
+        """Returns the keys and values of a `copy`."""
         return self.copy().items()
 
     def values(self) -> ValuesView[V]:
+        """Returns the values of a `copy`."""
         return self.copy().values()
 
     def __getitem__(self, key: str) -> V:

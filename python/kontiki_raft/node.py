@@ -32,6 +32,9 @@ class RaftNode(Generic[State_co]):
     `state` is a subclass of `Replicated`, a function that returns an instance of one, or `Shared`.
     Without it, the cluster keeps the newest value. With `shared`, the node has the shared
     structures next to its class.
+
+    Only the state machine takes the GIL, so `inline_apply_ms` is ignored. A call that keeps the GIL
+    blocks the state machine, and a leader hands over if a command or a tick waits up to 3 s.
     """
 
     @overload
@@ -112,6 +115,13 @@ class Remote:
     """A client in a process that is not a member. `with` and `async with` close it at the end.
 
     It needs the config of the cluster, or a list with the addresses of some nodes.
+
+    For such a list, `Config(addresses).replace(secret_file=..., cluster=...)` adds the secret and
+    the name of the cluster. A single `str` is always a path.
+
+    The end of `with` waits up to 10 s for pending commands. After an exception, it waits up to 3 s,
+    and logs a failure instead of raising it. A client without `close` lives as long as any
+    structure, `Pending` or guard that uses it. It then waits up to 3 s in the background.
     """
 
     def __init__(self, config: ConfigSource) -> None:

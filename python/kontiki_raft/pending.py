@@ -75,7 +75,10 @@ class Pending(Generic[T]):
         self._limit = limit
 
     def wait(self, timeout: float | None = None) -> T:
-        """Blocks until the result is there. Raises `TimeoutError` after `timeout` seconds."""
+        """Blocks until the result is there. Raises `TimeoutError` after `timeout` seconds.
+
+        A command continues then, so wait again instead of repeating the call.
+        """
         output = self._call.result()
         return self._convert(self._block(timeout) if output is None else output)
 

@@ -49,6 +49,7 @@ class _Job(_Claim, Generic[V]):
 
     @call
     def done(self) -> Pending[None]:
+        """Removes the job from its queue. Raises `Lost` if it was lost before."""
         self._check_round()
         return self._finish()
 
@@ -112,7 +113,11 @@ class _Job(_Claim, Generic[V]):
 
 
 class Job(_Job[V], _BlockingClaim):
-    """A job returns to its queue unless it is done. `attempt` is 1 at first."""
+    """A job returns to its queue unless it is done. `attempt` is 1 at first.
+
+    `with` finishes the job, or returns it after an exception, which becomes its reason. A
+    cancellation, Ctrl-C, and `sys.exit` with the code 0, 130 or 143 count no attempt.
+    """
 
 
 class AsyncJob(_Job[V], _AsyncClaim):

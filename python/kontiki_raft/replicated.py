@@ -31,7 +31,14 @@ if TYPE_CHECKING:
 
 
 def command(method: Callable[Concatenate[Any, P], R]) -> "_Method[P, R]":
-    """Marks a method that changes the state. It runs on every node, and must be deterministic."""
+    """Marks a method that changes the state. It runs on every node, and must be deterministic.
+
+    If the class of the receiving node or of the leader lacks the command, or its arguments do not
+    fit, the call raises `Refused`. Any other node stops at it, because its state would differ.
+
+    The node checks the outermost signature, so a decorator with `*args, **kwargs` hides a new
+    argument. Add a new command instead of changing such a method.
+    """
     vars(method)["_kontiki_kind"] = "command"
     return cast("_Method[P, R]", method)
 
@@ -62,6 +69,34 @@ class Replicated:
     """The base of a state machine. Its attributes are the state.
 
     They consist of dicts, lists, tuples, sets, texts, numbers, `bool` and `None`.
+
+    Frozensets and other keys than texts work, too. The state must contain no list, set or dict
+    twice, because a restored node would have two copies. `__init__` creates the initial state,
+    which may contain existing data. It must be equal on the first voters.
+
+    The nodes compare hashes of their states, and a node that differs refuses requests. The hash
+    covers the attributes that are not empty, and ignores the order of the keys in a `dict`. Empty
+    means `None`, `False`, zero, or an empty text or collection.
+
+    A method `digest` that is no command or query replaces this hash. It returns an `int` or `bytes`
+    that is equal for equal states in each process, so do not use Python's `hash`. An exception in
+    it stops the node. If you add or change it, give the new version its own `program_version`. With
+    your own `snapshot` and no `digest`, the nodes compare the bytes of their snapshots. They only
+    log a difference then, because equal states can have different bytes.
+
+    The default `snapshot` records which attributes `__init__` sets. So these rules apply to a new
+    version of `__init__`, but not to attributes that only commands create:
+
+        - A new attribute that is empty gets its value from `__init__`. The old version works as
+          long as it stays empty.
+        - A new attribute with another value makes the states differ, so give each version its own
+          `program_version`. The old version stops at a snapshot of the new one.
+        - A renamed or removed attribute stops the node, unless it is empty in the snapshot. The
+          node keeps its files, and names the attribute. `restore` shows how to rename one.
+
+    A class may keep its data in a database such as SQLite, with `snapshot`, `restore` and `digest`.
+    Each start restores the newest snapshot, so `restore` must replace all data, and then migrate
+    the schema. Methods run in another thread than `__init__`, so pass `check_same_thread=False`.
     """
 
     __slots__ = ("__dict__", "_kontiki_former", "_kontiki_initial", "log_position")
@@ -91,7 +126,13 @@ class Replicated:
         """
 
     def snapshot(self) -> bytes:
-        """Saves the state. Define it and `restore` if the attributes have other types."""
+        """Saves the state. Define it and `restore` if the attributes have other types.
+
+        A node whose snapshot fails has the health `snapshot_failed`, and cannot shorten its log. To
+        show this earlier, a node checks the 1st, 2nd, 4th, ... call of each method, up to the
+        1,024th of a command. It logs an error if the state cannot be saved, or if a query has
+        changed it. These checks need the default `snapshot`, and end when the state exceeds 1 MiB.
+        """
         if any(vars(cls).get("__slots__") for cls in type(self).__mro__ if cls is not Replicated):
             raise TypeError("a class with __slots__ must define snapshot and restore")
         for cls in type(self).__mro__:
@@ -107,6 +148,14 @@ class Replicated:
         """Replaces the whole state by a result of `snapshot`.
 
         An attribute that an older version of the class has not saved gets its initial value.
+
+        To rename an attribute, move it here, and give the new version its own `program_version`.
+        The old version cannot restore the new snapshots.
+
+            def restore(self, snapshot: bytes) -> None:
+                super().restore(snapshot)
+                if "orders" in vars(self):
+                    self.sales = vars(self).pop("orders")
         """
         state = attributes_in(snapshot)
         deleted = state.pop(_DELETED, ())

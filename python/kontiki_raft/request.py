@@ -58,22 +58,27 @@ class Request:
 
     @staticmethod
     def add_member(name: str, address: str) -> "Request":
+        """Adds a voter to the cluster."""
         return Request("add_member", encode([name, address], "member"))
 
     @staticmethod
     def add_learner(name: str, address: str) -> "Request":
+        """Adds a member that receives the log, but does not vote."""
         return Request("add_learner", encode([name, address], "member"))
 
     @staticmethod
     def remove_member(name: str) -> "Request":
+        """Removes a voter or a learner from the cluster."""
         return Request("remove_member", name)
 
     @staticmethod
     def transfer_leadership(name: str) -> "Request":
+        """Makes this voter the leader."""
         return Request("transfer_leadership", name)
 
     @staticmethod
     def compare_states() -> "Request":
+        """Lets the nodes compare the hashes of their states."""
         return Request("compare_states")
 
     @staticmethod

@@ -99,6 +99,7 @@ class _SharedClient(Generic[M, C, Q, L, S, T]):
         return self._map(self._client, name, ttl)
 
     def counter(self, name: str) -> C:
+        """Returns the counter with this name."""
         return self._counter(self._client, name)
 
     def queue(
@@ -121,6 +122,7 @@ class _SharedClient(Generic[M, C, Q, L, S, T]):
         return self._shards(self._client, name, count)
 
     def transaction(self) -> T:
+        """Starts a transaction, which has no effect until its `commit`."""
         return self._transaction(self._client)
 
     @call
@@ -138,6 +140,10 @@ class SharedClient(
     lock can be acquired while its former owner still works. Use this only if each write checks the
     fencing token. `label` names this client as an owner, instead of `HOST:PID`. With `watchdog`,
     its locks, jobs and held keys are lost after so many seconds without a call of `keep_alive`.
+
+    Each wait for a claim or a change also takes `timeout=`, and even `timeout=0` receives a free
+    lock or a ready job. It raises `TimeoutError` when the cluster has confirmed that nothing has
+    come. In an outage, it raises a `RequestError` up to 2 s later.
     """
 
     _map, _counter, _queue = Map, Counter, Queue
@@ -150,7 +156,11 @@ class AsyncSharedClient(
     ],
     Asynchronous,
 ):
-    """A `SharedClient` whose calls return a `Pending` at once, for tasks and for many calls."""
+    """A `SharedClient` whose calls return a `Pending` at once, for tasks and for many calls.
+
+    Its structures use `async with` and `async for`, and its maps lack the methods of a `dict`. A
+    wait for a lock, a job or a held key starts with `await` or `wait()`, and warns if you drop it.
+    """
 
     _map, _counter, _queue = AsyncMap, AsyncCounter, AsyncQueue
     _lock, _shards, _transaction = AsyncLock, AsyncShards, AsyncTransaction

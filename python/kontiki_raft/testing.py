@@ -140,7 +140,12 @@ class _CheckedClient:
 
 
 class Clusters:
-    """The value of the fixture `replicated`."""
+    """The value of the fixture `replicated`.
+
+    One node continues from its snapshot after each command, which shows an attribute that your own
+    `snapshot` omits. The nodes share one process, so the fixture misses data that is equal within a
+    process, such as the order of a set of texts, or an environment variable.
+    """
 
     def __init__(self, cleanup: contextlib.ExitStack) -> None:
         self._cleanup = cleanup

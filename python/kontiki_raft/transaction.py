@@ -63,30 +63,38 @@ class _Transaction:
         return self
 
     def put(self, map: _Map[Any, V], key: str, value: V) -> "Self":
+        """Sets a key, with the `ttl` of its map."""
         name = _checked(map, _Map).name
         return self._with(_Step("put", name, key, encode_stored(value, "value"), seconds=map._ttl))
 
     def remove(self, map: _Map[Any, Any], key: str) -> "Self":
+        """Removes a key, if it exists."""
         return self._with(_Step("remove", _checked(map, _Map).name, key))
 
     def remove_all(self, keys: _Prefix[Any]) -> "Self":
+        """Removes all keys of a map or a prefix, in one step."""
         return self._with(_Step("remove_all", _checked(keys, _Prefix).name, keys._prefix))
 
     def add(self, counter: _Counter, amount: int = 1) -> "Self":
+        """Adds an amount to a counter."""
         return self._with(_Step("add", _checked(counter, _Counter).name, number=amount))
 
     def set(self, counter: _Counter, value: int) -> "Self":
+        """Sets a counter."""
         return self._with(_Step("set", _checked(counter, _Counter).name, number=value))
 
     def push(self, queue: _Queue[Any, V], job: V) -> "Self":
+        """Appends a job."""
         return self.push_after(queue, 0, job)
 
     def push_after(self, queue: _Queue[Any, V], seconds: float, job: V) -> "Self":
+        """Appends a job after this time."""
         name = _checked(queue, _Queue).name
         return self._with(_Step("push", name, json=encode_stored(job, "job"), seconds=seconds))
 
     @call
     def commit(self) -> Pending[Committed]:
+        """Sends the transaction. Raises `Lost` or `Conflict` if a condition fails."""
         self._reminder.dismiss()
         self._is_sent = True
         sent = self._client.commit(self._claims, self._steps)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import FunctionType
 
 import pytest
 from support import eventually
@@ -37,7 +38,7 @@ def test_a_type_checker_accepts_each_sample_of_the_manual(checker, tmp_path):
     assert result.returncode == 0, result.stdout
 
 
-@pytest.mark.parametrize("number", range(4))
+@pytest.mark.parametrize("number", range(len(PROGRAMS)))
 def test_a_program_of_the_manual_prints_what_its_comments_say(number, spawn):
     output, errors = spawn(PROGRAMS[number]).communicate(timeout=60)
     assert output.splitlines() == re.findall(r"print\(.*  # (.*)", PROGRAMS[number]), errors
@@ -83,12 +84,16 @@ def test_the_worker_of_the_manual_continues_after_a_bad_job(recipes, start):
         eventually(lambda: shared.counter("balance").get() == 5)
 
 
-def test_the_manual_names_each_method():
-    code = " ".join(re.findall(r"`([^`\n]+)`", MANUAL))
+def test_each_public_class_and_method_has_a_docstring():
     classes = [it for it in vars(kontiki_raft).values() if inspect.isclass(it)]
-    own = [it for cls in classes for it in cls.__mro__ if it.__module__.startswith("kontiki_raft")]
-    members = {name: it for cls in own for name, it in vars(cls).items() if name[0] != "_"}
-    kinds = (property, staticmethod, type(eventually))
-    methods = [name for name, it in members.items() if isinstance(it, kinds)]
-    assert "try_acquire" in methods
-    assert [name for name in methods if not re.search(rf"\b{name}\b", code)] == []
+    assert [cls.__name__ for cls in classes if not cls.__doc__] == []
+    methods = {
+        f"{cls.__name__}.{name}": getattr(cls, name)
+        for cls in classes
+        for base in cls.__mro__
+        if base.__module__.startswith("kontiki_raft")
+        for name, it in vars(base).items()
+        if name[0] != "_" and isinstance(it, property | staticmethod | FunctionType)
+    }
+    assert "Lock.try_acquire" in methods
+    assert [name for name, it in methods.items() if not inspect.getdoc(it)] == []

@@ -32,6 +32,9 @@ const MIN_LEASE: Duration = Duration::from_millis(100);
 ///
 /// A read sees the earlier writes of this client and its clones, even if nobody has waited for them. A
 /// structure exists as soon as it is used, and each kind has its own names.
+///
+/// Values are stored as JSON text, which only their writer and their readers parse. A write fails if its
+/// value [would not be read back unchanged](crate::Codec), because no reader could use it.
 #[derive(Clone)]
 pub struct SharedClient(ClaimClient);
 
@@ -39,6 +42,9 @@ impl SharedClient {
     /// Creates a client at a member. Its locks, jobs and held keys end when the member is marked down, or
     /// cannot confirm them in time. The [guide](crate::guide::shared#when-an-owner-fails) has the
     /// limits.
+    ///
+    /// A member keeps its claims however far its disk and its state machine are behind. It gives them up if
+    /// one of the two makes no progress for `request_timeout_ms`, because it could not learn of a break.
     pub fn new(node: &RaftNode) -> SharedClient {
         SharedClient(ClaimClient::new(Requester::new(node.handle()), None, default_label()))
     }
@@ -58,6 +64,10 @@ impl SharedClient {
     /// which is at least 100 ms. A thread renews them after each quarter of it.
     ///
     /// At a member, the lease replaces the failure detector. Its locks then survive short pauses.
+    ///
+    /// The owner's deadline counts from the time at which it has sent the last successful renewal. On Linux
+    /// and macOS, this includes the time during which the machine was suspended. A remote client renews the
+    /// lease until the release has a result.
     pub fn lease(&self, ttl: Duration) -> SharedClient {
         let mut client = self.0.clone();
         client.lease = Some(ttl.max(MIN_LEASE));
@@ -82,6 +92,9 @@ impl SharedClient {
 
     /// Starts the time of the [`watchdog`](SharedClient::watchdog) again, for this client and its clones.
     /// Never blocks, and has no effect on a client without a watchdog.
+    ///
+    /// With several threads, use the [`keep_alive`](super::LockGuard::keep_alive) of each claim instead,
+    /// because one thread would otherwise hide that another one hangs.
     pub fn keep_alive(&self) {
         self.0.watchdog.iter().for_each(|watchdog| watchdog.feed(monotonic_time()));
     }

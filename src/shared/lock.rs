@@ -56,6 +56,10 @@ impl Lock {
     /// If the former owner was marked down or its lock was broken, the call also waits for the
     /// [lock delay](crate::guide::shared#when-an-owner-fails). After [`Error::TimedOut`], the caller
     /// has left the queue.
+    ///
+    /// The delay ends early once a restart of the member with the same `data_dir` is marked up. A node that
+    /// returns without its log causes the whole delay, because the former one may still run on another
+    /// host.
     pub fn acquire(&self) -> Operation<LockGuard> {
         wait_for("acquire", &self.name, self.clone().claim(true))
     }
@@ -134,6 +138,8 @@ impl LockGuard {
     /// Waits until [`is_held`](LockGuard::is_held) is `false`, or the lock is released. Stop the work
     /// then, and drop the guard. You can drop the wait, and call this function again. It has no time
     /// limit, whatever the client's `within` is.
+    ///
+    /// After a failure, it ends about 0.1 s or more before the next owner receives its guard.
     pub fn lost(&self) -> Operation<()> {
         self.0.lost()
     }

@@ -41,6 +41,8 @@ impl<V> Map<V> {
     /// Returns a handle whose writes expire after this much cluster time, unless their key is written
     /// again. A key never expires early, but [a little late](crate::guide::shared#time). A held key
     /// does not expire.
+    ///
+    /// One tick ends only about 4,000 keys, jobs or leases, so that it blocks no node.
     pub fn expiring(&self, ttl: Duration) -> Map<V> {
         Map { ttl_ms: Some(millis(ttl)), ..self.clone() }
     }
@@ -190,6 +192,9 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
 
     /// Sets a key if it has this version, or with `None` if it is missing. Returns the new version,
     /// or `None` if nothing has changed.
+    ///
+    /// You can safely repeat it with a version. With `None`, it can succeed again if the key was removed
+    /// meanwhile.
     pub fn compare_and_set(
         &self,
         key: &str,
@@ -231,6 +236,10 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     /// of a service. But if this client has lost the key, it waits until no other client holds it.
     ///
     /// A later write changes the value, and the key stays held. No time to live applies.
+    ///
+    /// A key that is lost in an outage stays for a second after the cluster answers again. So if its
+    /// service holds it again, no watcher sees a gap, unless the lease has ended or the member was marked
+    /// down.
     pub fn hold(&self, key: &str, value: &V) -> Operation<HeldKey> {
         wait_for("hold", &self.name, self.claim(key, value, HoldMode::Replace))
     }
@@ -265,6 +274,15 @@ impl<V: Serialize + DeserializeOwned + Send + 'static> Map<V> {
     ///
     /// No change is missed, also across snapshots and restarts, but only the newest value of a key
     /// is reported. A wait costs nothing while other maps are written.
+    ///
+    /// The cluster remembers the last 10,000 removals. A watcher that is further behind, or whose version
+    /// is from an earlier cluster, receives [all keys](Changes::is_complete).
+    ///
+    /// A large answer arrives in pages of 1 MiB, and shows the map at one version. The node keeps the
+    /// remaining pages, so writers cannot delay the end of the read.
+    ///
+    /// Every three seconds, a watcher confirms with a linearizable read that its node is not disconnected.
+    /// So a wait fails with [`Error::Request`] in an outage.
     pub fn changes_since(&self, version: u64) -> Operation<Changes<V>> {
         self.watch(WatchedKeys::Prefix(Text::default()), version)
     }

@@ -16,6 +16,10 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 ///
 /// A wait for a lock, a job or a held key starts when you wait for it, and ends if you drop it. So does
 /// [`Map::modify`](super::Map::modify).
+///
+/// Such a wait logs an error if you never start it. If a woken task does not poll it within a second, it
+/// leaves its queue, so that it blocks nobody. The next poll enters the queue again, and may then pause
+/// four times as long.
 #[must_use = "the call may have failed"]
 pub struct Operation<T> {
     /// `None` after it has ended.

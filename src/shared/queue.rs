@@ -182,6 +182,9 @@ impl<J: Serialize + DeserializeOwned + Send + 'static> Queue<J> {
     ///
     /// For a job of another type, the call fails with [`Error::Value`], and the job returns like any
     /// job that is not done. So call it again.
+    ///
+    /// Only a worker that has received the job uses an attempt. So a worker that had to wait first reports
+    /// to the cluster that it still runs.
     pub fn take(&self) -> Operation<Job<J>> {
         let Queue { client, name, max_attempts, delays_ms, .. } = self.clone();
         wait_for("take", &self.name, async move {

@@ -57,6 +57,13 @@ pub const MAX_SHARDS: u32 = 1024;
 /// }
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
+///
+/// Shares differ by at most one, and a change moves few shards. The remainder goes to random processes. So
+/// many names with few shards. After an outage, each process gets its shards
+/// again.
+///
+/// `kontiki list` shows the owners of the locks `shards:NAME/NUMBER`. The map `shards:NAME` has a held key
+/// for each process and each taken shard, from which all processes compute the same shares.
 #[derive(Clone)]
 pub struct Shards {
     name: Text,
@@ -111,6 +118,10 @@ impl Shards {
 
 /// The ownership of one of the [`Shards`], with all guarantees of a [`LockGuard`]. Dropping it hands the
 /// shard on, without blocking.
+///
+/// A process receives a shard again only after it has dropped the former one, so two of its threads never
+/// share it. After 30 s, the log names a shard that is still wanted back. If it is lost, another process
+/// takes it then.
 #[must_use = "the shard is handed on when it is dropped"]
 pub struct Shard {
     number: u32,

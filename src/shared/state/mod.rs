@@ -58,6 +58,11 @@ const MAX_SESSIONS: usize = 4096;
 ///
 /// Pass it to [`Config::state_machine`](crate::Config::state_machine) on every node, alone or
 /// [`with`](Shared::with) your own state.
+///
+/// A state machine that wraps it by hand forwards the commands with their [`Entry`], the queries, the
+/// watches, `take_changes`, `on_liveness_change`, `on_tick` and the snapshots. `Shared` requests its ticks
+/// through `take_changes`, so return these topics unchanged. Otherwise, the node logs an error, and falls
+/// back to ten ticks a second.
 #[derive(Clone, Default)]
 pub struct Shared {
     journal: Journal,
@@ -82,6 +87,8 @@ pub struct Shared {
 impl Shared {
     /// Returns a state machine with the shared structures and your own state. Clients of both work
     /// with its node. [`Combined`] describes the limits, and how to upgrade a cluster to it.
+    ///
+    /// Your state also receives the ticks that the structures request.
     pub fn with<M: Replicated>(own: M) -> Combined<M, Shared> {
         Combined::new(own)
     }
