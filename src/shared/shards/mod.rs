@@ -58,9 +58,8 @@ pub const MAX_SHARDS: u32 = 1024;
 /// # Ok::<(), kontiki::BoxError>(())
 /// ```
 ///
-/// Shares differ by at most one, and a change moves few shards. The remainder goes to random processes. So
-/// many names with few shards. After an outage, each process gets its shards
-/// again.
+/// Shares differ by at most one, and a change moves few shards. The remainder goes to random processes,
+/// which also balances many names with few shards. After an outage, each process gets its shards again.
 ///
 /// `kontiki list` shows the owners of the locks `shards:NAME/NUMBER`. The map `shards:NAME` has a held key
 /// for each process and each taken shard, from which all processes compute the same shares.
