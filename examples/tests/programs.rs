@@ -1,5 +1,5 @@
-//! Tests the example programs `failure_detector`, `health` and `scheduler` with several nodes, some
-//! of which are stopped.
+//! Tests the example programs `failure_detector` and `scheduler`, and the probes of `health` and
+//! `words`, with several nodes, some of which are stopped.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,9 +19,8 @@ use crate::scheduler::{is_due, run_jobs};
 #[path = "../failure_detector.rs"]
 #[allow(dead_code)] // `main`
 mod failure_detector;
-#[path = "../health.rs"]
-#[allow(dead_code)] // `main`
-mod health;
+#[path = "../words/probes.rs"]
+mod probes;
 #[path = "../scheduler.rs"]
 #[allow(dead_code)] // `main`
 mod scheduler;
@@ -256,7 +255,7 @@ fn slow_clients_do_not_block_probes() {
     let node = RaftNode::new(&config, "a").expect("a new node");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("a bound socket");
-    thread::spawn(move || health::serve(&listener, &[node]));
+    thread::spawn(move || probes::serve(&listener, &[node]));
     let mut slow = TcpStream::connect(address).expect("a connection");
     until_some("the slow client to be disconnected", || {
         thread::sleep(Duration::from_millis(100));
@@ -270,7 +269,7 @@ fn slow_clients_do_not_block_probes() {
 
 /// Returns the paths of the probes in the StatefulSet of the guide.
 fn probe_paths() -> Vec<&'static str> {
-    let probes = include_str!("../../docs/containers.md").split("httpGet: {path: ").skip(1);
+    let probes = include_str!("../../docs/deploy/kubernetes.yaml").split("httpGet: {path: ").skip(1);
     probes.filter_map(|probe| probe.split(',').next()).collect()
 }
 
@@ -283,7 +282,7 @@ fn probes_report_a_lost_majority() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("a bound socket");
     let served = nodes.clone();
-    thread::spawn(move || health::serve(&listener, &served));
+    thread::spawn(move || probes::serve(&listener, &served));
     let get = |path| get(address, path);
     until_some("the node to be ready", || get("/readyz").contains("200 OK").then_some(()));
     until_some("the node to vote", || get("/rejoined").contains("200 OK").then_some(()));

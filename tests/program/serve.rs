@@ -1,4 +1,4 @@
-//! The command `serve`, the steps that `init` prints, and the chapter about both.
+//! The command `serve`, the steps that `init` prints, and the chapter on production.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::processes::{NAMES, Node};
+use crate::common::program::example;
 use crate::common::skipped::skipped;
 use crate::common::temp_dir::TempDir;
 use crate::common::{TIMEOUT, address, ms, until, until_some};
@@ -288,33 +289,43 @@ fn code_blocks(page: &str) -> Vec<String> {
     blocks
 }
 
-#[test]
-fn the_commands_of_the_chapter_work() {
-    let blocks = code_blocks(include_str!("../../docs/serve.md"));
-    assert_eq!(blocks.len(), 9, "chapter.sh must run each block");
-    let commands = |block: &str| {
-        Vec::from_iter(
-            block.lines().map(|it| it.split('#').next().unwrap_or(it).trim().to_string()),
-        )
-    };
-    let readme = code_blocks(include_str!("../../README.md"));
-    let first_three = &commands(&blocks[..2].concat())[..3];
-    assert!(readme.iter().any(|block| commands(block).ends_with(first_three)));
+const CHAPTER: &str = include_str!("../../docs/production.md");
 
+/// Runs a script with its own network, mounts and processes. It finds the code blocks of the chapter,
+/// the files of `docs/deploy` and the example `words` in the folder `$FILES`.
+fn run_isolated(script: &str, needs: &str) {
     let folder = TempDir::new();
     let isolated = |script: &str| {
         let mut command = with_program("unshare", folder.path());
         command.args(["--net", "--pid", "--mount-proc", "--kill-child", "bash", "-c", script]);
         command
     };
-    let needs = "type ip pgrep setpriv systemd-analyze useradd";
     if !isolated(needs).output().is_ok_and(|it| it.status.success()) {
         return skipped(&format!("the chapter requires root, unshare and: {needs}"));
     }
-    for (number, block) in blocks.iter().enumerate() {
-        fs::write(folder.path().join(number.to_string()), block).expect("a new file");
+    let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).expect("a file");
+    for (number, block) in code_blocks(CHAPTER).iter().enumerate() {
+        write(&number.to_string(), block);
     }
-    finish(isolated(include_str!("chapter.sh")).env("BLOCKS", folder.path()), 0);
+    write("kontiki.service", include_str!("../../docs/deploy/kontiki.service"));
+    write("kubernetes.yaml", include_str!("../../docs/deploy/kubernetes.yaml"));
+    std::os::unix::fs::symlink(example("words"), folder.path().join("words")).expect("a link");
+    let script = [include_str!("isolated.sh"), script].concat();
+    finish(isolated(&script).env("FILES", folder.path()), 0);
+}
+
+#[test]
+fn the_commands_of_the_chapter_work() {
+    let blocks = code_blocks(CHAPTER);
+    assert_eq!(blocks.len(), 13, "chapter.sh or pods.sh must run each block");
+    assert_contains(include_str!("../../examples/words/main.rs"), &blocks[0]);
+    run_isolated(include_str!("chapter.sh"), "type ip setpriv systemd-analyze useradd");
+}
+
+#[test]
+fn the_probes_of_the_manifests_work_with_only_ipv6_or_only_ipv4() {
+    let needs = "ip link add x type bridge && ip link add type veth && ip address add ::2 dev x";
+    run_isolated(include_str!("pods.sh"), needs);
 }
 
 #[test]

@@ -35,7 +35,7 @@ const MAX_QUEUES: usize = 100;
 const QUEUES_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    let invalid = |cause: String| format!("{cause}; write it like 127.0.0.1:8018 or 0.0.0.0:8018");
+    let invalid = |cause: String| format!("{cause}; write it like 127.0.0.1:8018 or [::]:8018");
     // IPv4 is preferred, because containers often lack IPv6.
     let address = text.to_socket_addrs().map_err(|error| invalid(error.to_string()))?.min();
     address.filter(|it| it.port() > 0).ok_or_else(|| invalid("the port must not be 0".to_string()))

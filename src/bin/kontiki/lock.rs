@@ -24,6 +24,8 @@ pub const HELP: &str = "\
 The command receives the fencing token in KONTIKI_LOCK_TOKEN.
 Without --timeout, the wait for the lock has no limit as long as the cluster answers.
 --try never waits for an owner, but it does wait for the lock delay after a failed member.
+For a job of cron, choose --at-least longer than the clocks differ, and shorter than the interval.
+The command does not run without a majority, and is not repeated if it fails.
 
 A second process, lock-holder, holds the lock, so that one of the two survives to end the command.
 One or two idle sh show whether the command has received a signal too, as from systemd, Ctrl-C or an

@@ -19,7 +19,14 @@ pub const HELP: &str = "\
 The log goes to standard error. RUST_LOG=warn shortens it.
 After SIGTERM or Ctrl-C, the node hands over the leadership, and the exit code is 0.
 SIGHUP is only logged, because the config is read once.
-If the node cannot start or fails, the exit code is 1.";
+If the node cannot start or fails, the exit code is 1.
+
+On Linux, --http [::]:8018 listens at all addresses of IPv6 and IPv4, and 0.0.0.0:8018 only at
+those of IPv4. The server answers GET and HEAD. A connection ends after two minutes without a
+request. Beyond 256 connections, a new one replaces the oldest, so slow clients block no probe.
+/metrics also has kontiki_queue_jobs, with the jobs of the 100 longest queues.
+
+status and wait ready report a worker that has stopped, until it is removed.";
 
 /// Interval at which the program checks its signals and its nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -54,7 +54,7 @@
 //! # Changing the secret
 //!
 //! A node can have two secrets. It seals with the first one and opens datagrams of both, so a
-//! cluster changes its secret in three rolling restarts (`docs/security.md`).
+//! cluster changes its secret in three rolling restarts (`docs/production.md`).
 
 mod replay_window;
 
