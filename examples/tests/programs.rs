@@ -269,7 +269,8 @@ fn slow_clients_do_not_block_probes() {
 
 /// Returns the paths of the probes in the StatefulSet of the guide.
 fn probe_paths() -> Vec<&'static str> {
-    let probes = include_str!("../../docs/deploy/kubernetes.yaml").split("httpGet: {path: ").skip(1);
+    let probes =
+        include_str!("../../docs/deploy/kubernetes.yaml").split("httpGet: {path: ").skip(1);
     probes.filter_map(|probe| probe.split(',').next()).collect()
 }
 

@@ -44,7 +44,10 @@ fn exists(page: &Path, target: &str) -> bool {
 #[test]
 fn all_links_work_on_a_git_host() {
     let mut pages: Vec<PathBuf> = files_below("docs", "md").into_keys().collect();
-    pages.extend(["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name)));
+    pages.extend(
+        ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "benches/README.md"]
+            .map(|name| root().join(name)),
+    );
     let mut dead = Vec::new();
     for page in pages {
         let text = read(&page);

@@ -683,6 +683,9 @@ impl Config {
     /// `"accept_joins": true`, and one of them must be in this config. See the
     /// [guide](crate::guide::failure_detector#workers-that-join-by-themselves).
     ///
+    /// The file needs to name only one running member. Prefer voters, because a worker that restarts with its
+    /// log asks a learner only every 8 s.
+    ///
     /// A worker keeps its log in memory, unless the config names a `data_dir`.
     ///
     /// # Errors

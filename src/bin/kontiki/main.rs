@@ -159,7 +159,8 @@ enum Command {
     Put {
         map: String,
         key: String,
-        /// The value as JSON, or - to read it from standard input
+        /// The value as JSON, or - to read it from standard input. Integers may have 128 bits. Repeated keys
+        /// and numbers that would be rounded are refused
         #[arg(allow_negative_numbers = true)]
         json: String,
         /// The value is a text instead of JSON, and needs no quotation marks

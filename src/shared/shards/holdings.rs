@@ -73,7 +73,7 @@ impl Drop for Report {
 }
 
 /// The end of a call.
-enum Event {
+enum ShardEvent {
     /// `None` if another process has the key.
     Reserved(Result<Option<Box<HeldKey>>, Error>),
     Locked(Result<Box<LockGuard>, Error>),
@@ -91,7 +91,7 @@ pub enum Setback {
     Error(Error),
 }
 
-enum Stage {
+enum ShardStage {
     Reserving,
     Reserved,
     Locking,
@@ -105,7 +105,7 @@ enum Stage {
 }
 
 struct Slot {
-    stage: Stage,
+    stage: ShardStage,
     /// Takes the key or the lock, or waits for the end of the lock.
     call: Option<CallGuard>,
     /// With the wait for its loss.
@@ -140,7 +140,7 @@ pub struct Holdings {
     /// Time after the end of the watchdog at which the work hangs. Until then, it may wait in a request
     /// that an outage delays, and finish its step.
     hang_time: Duration,
-    calls: Calls<(u32, Event)>,
+    calls: Calls<(u32, ShardEvent)>,
     slots: BTreeMap<u32, Slot>,
     work: BTreeMap<u32, Work>,
     failures: BTreeMap<u32, Failures>,
@@ -176,7 +176,7 @@ impl Holdings {
 
     /// Returns the number of shards that the program has or will get.
     pub fn kept(&self) -> usize {
-        self.slots.values().filter(|slot| !matches!(slot.stage, Stage::Recalled)).count()
+        self.slots.values().filter(|slot| !matches!(slot.stage, ShardStage::Recalled)).count()
     }
 
     pub fn is_stuck(&self) -> bool {
@@ -201,15 +201,18 @@ impl Holdings {
             true => self.map.try_resume(&shard_key(number), &self.record),
             false => self.map.try_hold(&shard_key(number), &self.record),
         };
-        let call = self.start(number, key.map(|it| Event::Reserved(it.map(|it| it.map(Box::new)))));
-        self.slots.insert(number, Slot { stage: Stage::Reserving, call: Some(call), key: None });
+        let call =
+            self.start(number, key.map(|it| ShardEvent::Reserved(it.map(|it| it.map(Box::new)))));
+        self.slots
+            .insert(number, Slot { stage: ShardStage::Reserving, call: Some(call), key: None });
     }
 
     /// Recalls the shards beyond this number, first those on which the program does not work.
     pub fn keep_at_most(&mut self, count: usize, now: Duration) {
         let excess = self.kept().saturating_sub(count);
         if excess > 0 {
-            let kept = self.slots.iter().filter(|(_, it)| !matches!(it.stage, Stage::Recalled));
+            let kept =
+                self.slots.iter().filter(|(_, it)| !matches!(it.stage, ShardStage::Recalled));
             let mut kept = Vec::from_iter(kept.map(|(number, it)| (!it.is_granted(), *number)));
             kept.sort_unstable();
             kept.iter().rev().take(excess).for_each(|(_, number)| self.recall(*number, now));
@@ -218,19 +221,21 @@ impl Holdings {
 
     /// Gives up the shards that the program has not received.
     pub fn drop_unused(&mut self) {
-        self.slots.retain(|_, slot| slot.is_granted() || matches!(slot.stage, Stage::Recalled));
+        self.slots
+            .retain(|_, slot| slot.is_granted() || matches!(slot.stage, ShardStage::Recalled));
     }
 
     /// Returns a shard for the program, if one is ready.
     pub fn grant(&mut self, now: Duration) -> Option<Grant> {
-        let is_ready = |(_, slot): &(_, &mut Slot)| matches!(slot.stage, Stage::Ready(_));
+        let is_ready = |(_, slot): &(_, &mut Slot)| matches!(slot.stage, ShardStage::Ready(_));
         let (&number, slot) = self.slots.iter_mut().find(is_ready)?;
         let ((_keep, recall), (sender, end)) = (oneshot::channel(), oneshot::channel());
-        let Stage::Ready(guard) = std::mem::replace(&mut slot.stage, Stage::Granted { _keep })
+        let ShardStage::Ready(guard) =
+            std::mem::replace(&mut slot.stage, ShardStage::Granted { _keep })
         else {
             unreachable!("the shard was ready");
         };
-        let _drop = self.start(number, end.map(|end| Event::Dropped(end.unwrap_or_default())));
+        let _drop = self.start(number, end.map(|end| ShardEvent::Dropped(end.unwrap_or_default())));
         let (overdue_at, hangs_at) = (None, None);
         self.work
             .insert(number, Work { started_at: now, overdue_at, hangs_at, is_stuck: false, _drop });
@@ -249,7 +254,8 @@ impl Holdings {
                     "shard {number} of {name:?} has been wanted back for {seconds} s, but the \
                      program still has it; check `is_wanted_back` more often"
                 ));
-                if !matches!(self.slots.get(number), Some(Slot { stage: Stage::Recalled, .. })) {
+                if !matches!(self.slots.get(number), Some(Slot { stage: ShardStage::Recalled, .. }))
+                {
                     work.is_stuck = true;
                     self.slots.remove(number);
                 }
@@ -260,7 +266,9 @@ impl Holdings {
             due_times.extend(work.overdue_at.into_iter().chain(work.hangs_at));
         }
         let is_waiting = |(number, slot): &(&u32, &mut Slot)| {
-            may_lock && matches!(slot.stage, Stage::Reserved) && !self.work.contains_key(number)
+            may_lock
+                && matches!(slot.stage, ShardStage::Reserved)
+                && !self.work.contains_key(number)
         };
         for (&number, slot) in self.slots.iter_mut().filter(is_waiting) {
             if let Some(failures) = self.failures.get(&number).filter(|it| now < it.paused_until) {
@@ -268,8 +276,9 @@ impl Holdings {
                 continue;
             }
             let lock = Lock::new(self.client.clone(), format!("{}/{number}", self.name).into());
-            let locked = async move { (number, Event::Locked(lock.acquire().await.map(Box::new))) };
-            (slot.stage, slot.call) = (Stage::Locking, Some(self.calls.start(locked)));
+            let locked =
+                async move { (number, ShardEvent::Locked(lock.acquire().await.map(Box::new))) };
+            (slot.stage, slot.call) = (ShardStage::Locking, Some(self.calls.start(locked)));
         }
         Ok(due_times.into_iter().min())
     }
@@ -288,7 +297,11 @@ impl Holdings {
         Some(result)
     }
 
-    fn start(&self, number: u32, call: impl Future<Output = Event> + Send + 'static) -> CallGuard {
+    fn start(
+        &self,
+        number: u32,
+        call: impl Future<Output = ShardEvent> + Send + 'static,
+    ) -> CallGuard {
         self.calls.start(call.map(move |event| (number, event)))
     }
 
@@ -296,36 +309,39 @@ impl Holdings {
         self.slots.get_mut(&number).expect("the drop of a slot cancels its calls")
     }
 
-    fn on_event(&mut self, number: u32, event: Event, now: Duration) -> Result<(), Setback> {
+    fn on_event(&mut self, number: u32, event: ShardEvent, now: Duration) -> Result<(), Setback> {
         match event {
-            Event::Reserved(key) => {
+            ShardEvent::Reserved(key) => {
                 let Some(key) = key.map_err(Setback::Error)? else {
                     self.former.remove(&number);
                     return Err(Setback::Refused(number));
                 };
                 self.key_tokens.insert(number, key.token());
-                let loss = self.start(number, key.lost().map(|_| Event::KeyLost));
+                let loss = self.start(number, key.lost().map(|_| ShardEvent::KeyLost));
                 *self.slot(number) =
-                    Slot { stage: Stage::Reserved, call: None, key: Some((*key, loss)) };
+                    Slot { stage: ShardStage::Reserved, call: None, key: Some((*key, loss)) };
             }
-            Event::Locked(guard) => {
+            ShardEvent::Locked(guard) => {
                 let guard = guard.map_err(Setback::Error)?;
                 let claim = guard.0.claim.clone();
-                let ended = guard.lost().map(move |_| Event::LockEnded(claim.time_left().err()));
+                let ended =
+                    guard.lost().map(move |_| ShardEvent::LockEnded(claim.time_left().err()));
                 self.slot(number).call = Some(self.start(number, ended));
-                self.slot(number).stage = Stage::Ready(guard);
+                self.slot(number).stage = ShardStage::Ready(guard);
                 self.former.remove(&number);
             }
             // Another process can take the key now, and then waits for the lock.
-            Event::KeyLost => {
+            ShardEvent::KeyLost => {
                 self.slot(number).key = None;
-                if !matches!(self.slot(number).stage, Stage::Recalled) {
+                if !matches!(self.slot(number).stage, ShardStage::Recalled) {
                     self.recall(number, now);
                     self.former.insert(number);
                 }
             }
-            Event::LockEnded(loss) => loss.into_iter().for_each(|it| self.on_loss(number, it, now)),
-            Event::Dropped(end) => return self.on_dropped(number, end, now),
+            ShardEvent::LockEnded(loss) => {
+                loss.into_iter().for_each(|it| self.on_loss(number, it, now))
+            }
+            ShardEvent::Dropped(end) => return self.on_dropped(number, end, now),
         }
         Ok(())
     }
@@ -336,14 +352,14 @@ impl Holdings {
             return;
         };
         let is_kept = match slot.stage {
-            Stage::Ready(_) | Stage::Granted { .. } => true,
-            Stage::Recalled => false,
+            ShardStage::Ready(_) | ShardStage::Granted { .. } => true,
+            ShardStage::Recalled => false,
             _ => return,
         };
         let work = self.work.get_mut(&number).map(|work| work.want_back(now));
         self.former.extend(is_kept.then_some(number));
         if is_kept && loss == Loss::Outage {
-            return (slot.stage, slot.call) = (Stage::Reserved, None);
+            return (slot.stage, slot.call) = (ShardStage::Reserved, None);
         }
         self.slots.remove(&number);
         if let Some(work) = work.filter(|_| loss != Loss::Outage) {
@@ -373,10 +389,10 @@ impl Holdings {
         }
         match self.slots.get_mut(&number) {
             Some(slot) if slot.is_granted() && end.failure.is_some() => {
-                (slot.stage, slot.call) = (Stage::Reserved, None);
+                (slot.stage, slot.call) = (ShardStage::Reserved, None);
             }
             Some(slot) if slot.is_granted() => return Err(Setback::Dropped),
-            Some(Slot { stage: Stage::Recalled, .. }) => _ = self.slots.remove(&number),
+            Some(Slot { stage: ShardStage::Recalled, .. }) => _ = self.slots.remove(&number),
             _ => {}
         }
         Ok(())
@@ -385,7 +401,7 @@ impl Holdings {
     fn recall(&mut self, number: u32, now: Duration) {
         self.former.remove(&number);
         if let Some(slot) = self.slots.get_mut(&number).filter(|slot| slot.is_granted()) {
-            slot.stage = Stage::Recalled;
+            slot.stage = ShardStage::Recalled;
             self.work.entry(number).and_modify(|work| _ = work.want_back(now));
         } else {
             self.slots.remove(&number);
@@ -395,7 +411,7 @@ impl Holdings {
 
 impl Slot {
     fn is_granted(&self) -> bool {
-        matches!(self.stage, Stage::Granted { .. })
+        matches!(self.stage, ShardStage::Granted { .. })
     }
 }
 

@@ -93,7 +93,7 @@ impl Drop for Participation {
 }
 
 /// The end of a call.
-enum Event {
+enum SeatEvent {
     Changed(Result<Changes<Record>, Error>),
     Seated(Result<Box<HeldKey>, Error>),
     SeatLost,
@@ -124,7 +124,7 @@ struct Participant {
     process: u64,
     /// Wakes the driver. `None` before the first `acquire`.
     waker: Option<Waker>,
-    calls: Calls<Event>,
+    calls: Calls<SeatEvent>,
     waiters: VecDeque<GrantSender>,
     /// Each one is dropped at its time.
     timers: Vec<(Duration, oneshot::Sender<()>)>,
@@ -238,24 +238,24 @@ impl Participant {
         [next_at, is_busy_at, returned_at, self.retry_at].into_iter().flatten().chain(timers).min()
     }
 
-    fn on_event(&mut self, event: Event, now: Duration) -> Result<(), Error> {
+    fn on_event(&mut self, event: SeatEvent, now: Duration) -> Result<(), Error> {
         match event {
-            Event::Changed(changes) => {
+            SeatEvent::Changed(changes) => {
                 self.watch = None;
                 self.division.update(changes?);
                 self.refused.clear();
                 self.has_logged_outage = false;
             }
-            Event::Seated(key) => {
+            SeatEvent::Seated(key) => {
                 let (Some(mut seat), key) = (self.seat.take(), key?) else { return Ok(()) };
-                seat.call = self.calls.start(key.lost().map(|_| Event::SeatLost));
+                seat.call = self.calls.start(key.lost().map(|_| SeatEvent::SeatLost));
                 seat.held = Some((seat.held.map_or(key.token(), |(since, _)| since), *key));
                 self.seat = Some(seat);
                 self.comeback
                     .iter_mut()
                     .for_each(|it| _ = it.ends_at.get_or_insert(now + RETURN_TIME));
             }
-            Event::SeatLost => {
+            SeatEvent::SeatLost => {
                 let earlier = self.comeback.as_ref().map_or(0, |it| it.seats);
                 let seats = earlier.max(self.division.seats());
                 (self.seat, self.comeback) = (None, Some(Comeback { seats, ends_at: None }));
@@ -344,14 +344,14 @@ impl Participant {
                 order: Some(self.process),
             };
             let (map, key) = (self.map.clone(), seat_key(self.process));
-            let call = self
-                .calls
-                .start(async move { Event::Seated(map.hold(&key, &record).await.map(Box::new)) });
+            let call = self.calls.start(async move {
+                SeatEvent::Seated(map.hold(&key, &record).await.map(Box::new))
+            });
             self.seat = Some(Seat { limit, held, call });
         }
         if self.watch.is_none() {
             let changes = self.map.changes_since(self.division.version);
-            self.watch = Some(self.calls.start(changes.map(Event::Changed)));
+            self.watch = Some(self.calls.start(changes.map(SeatEvent::Changed)));
         }
     }
 
