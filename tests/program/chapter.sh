@@ -73,6 +73,7 @@ cp "$FILES/kontiki.service" .
 deploy
 source "$FILES/4" >output
 [ "$(grep -x '[0-9]*' output | xargs)" = "1 2" ]
+grep -q '"raft": *2' output
 source "$FILES/5"
 test -e backup-*
 grep -q INFO /var/log/node0

@@ -122,7 +122,7 @@ enum Command {
         #[arg(long)]
         id: Option<String>,
     },
-    /// Send a linearizable query, and print the answer
+    /// Send a linearizable query, and print the answer. By default, this is the whole state
     Query {
         /// The query as JSON, or - to read it from standard input
         #[arg(default_value = "null", allow_negative_numbers = true)]

@@ -105,7 +105,7 @@ fn next_steps(config: &Config, path: &Path, secret: &Path) -> Vec<String> {
     let mut lines = vec![
         "Copy both files to each other HOST. The secret must keep its mode:".to_string(),
         format!("    scp -p {} {} HOST:", quote_path(path), quote_path(secret)),
-        "Open the UDP ports, and start each node in the directory with these files:".to_string(),
+        "Open the UDP ports, and start each node in the directory with these files. Without a program of your own:".to_string(),
     ];
     let copied = program(Path::new(path.file_name().unwrap_or_default()));
     lines.extend(config.names().filter_map(|name| {
