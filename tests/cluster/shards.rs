@@ -216,6 +216,9 @@ fn work_that_has_only_waited_for_too_long_continues() {
     let cluster = builder(1, json!({})).start();
     let process = Process::start(member(&cluster, 0).watchdog(ms(300)));
     until("the loss", || process.held.lock().iter().any(|it| it.loss() == Some(Loss::Watchdog)));
+    let first = process.held.lock()[0].number();
+    let lock = member(&cluster, 0).lock(format!("shards:work/{first}"));
+    until("the release of the lock", || lock.owner().wait().unwrap().is_none());
     let newest = process.held.lock().iter().map(Shard::token).max();
     until("new shards", || {
         let mut held = process.held.lock();
