@@ -29,7 +29,11 @@ systemctl() {
     local name=${*: -1}
     name=${name#*@}
     case $1 in
-    enable) start "$name" ;;
+    enable)
+        start "$name"
+        # The hosts share their files, so this node must have read them before the next installs them.
+        eventually probe "127.0.1.1${name#node}" 8018 /livez
+        ;;
     restart)
         stop "$name"
         start "$name"
