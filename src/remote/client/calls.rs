@@ -67,6 +67,11 @@ impl<T> OpenCall<T> {
         self.ticket.is_some()
     }
 
+    /// Returns how often it was sent.
+    pub(super) fn attempts(&self) -> u32 {
+        self.attempts
+    }
+
     pub(super) fn may_have_taken_effect(&self) -> bool {
         self.attempts > 0 && self.call.is_write()
     }

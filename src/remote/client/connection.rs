@@ -17,6 +17,8 @@ use super::in_flight::InFlight;
 pub(super) const PING_US: u64 = 100_000;
 /// Their interval at other times, in microseconds.
 const IDLE_PING_US: u64 = 1_000_000;
+/// How often the allowed silence of a node can double. See `patience`.
+const MAX_DOUBLINGS: u32 = 3;
 
 /// Returns the interval of the hellos or pings. `silent_us` is how long an answer has been overdue.
 pub(super) fn ping_interval_us(is_needed: bool, silent_us: Option<u64>) -> u64 {
@@ -132,7 +134,16 @@ impl<T> NodeConnection<T> {
     /// Processes the timeouts. Returns the reason if the connection has ended.
     pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
         self.link.update(now);
-        self.loss.or((self.overdue_us(now) > max_silence_us).then_some("does not answer"))
+        let overdue_us = self.overdue_us(now);
+        let is_silent =
+            overdue_us > max_silence_us && overdue_us > max_silence_us * self.patience();
+        self.loss.or(is_silent.then_some("does not answer"))
+    }
+
+    /// Returns the factor for the allowed silence. A node is silent while it encodes an answer, so a long
+    /// one could end each attempt of its query. The factor doubles from the third attempt on.
+    fn patience(&self) -> u64 {
+        1 << self.calls.query_attempts().saturating_sub(2).min(MAX_DOUBLINGS)
     }
 
     /// Sends cancellations and waiting calls, as far as there is room. The link takes only as much as

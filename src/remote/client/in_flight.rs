@@ -76,6 +76,12 @@ impl<T> InFlight<T> {
         Lane::ALL.into_iter().any(|lane| lane != Lane::Watch && !self.open[lane].is_empty())
     }
 
+    /// Returns the highest number of times that one of the queries was sent.
+    pub(super) fn query_attempts(&self) -> u32 {
+        let queries = [Lane::Query, Lane::Local].into_iter().flat_map(|it| self.open[it].values());
+        queries.map(|sent| sent.open.attempts()).max().unwrap_or(0)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &OpenCall<T>> {
         self.open.0.iter().flat_map(BTreeMap::values).map(|sent| &*sent.open)
     }

@@ -191,6 +191,21 @@ fn long_round_trips_work_and_keep_their_connections() {
 }
 
 #[test]
+fn a_query_ends_although_its_node_is_silent_while_it_encodes_the_answer() {
+    let mut world = World::new(1);
+    let query = world.request(Request::query(&()), HOUR);
+    for _ in 0..4 {
+        world.run(SECOND);
+        world.cut_off([0], true);
+        world.run(2 * SECOND);
+        world.nodes[0].answer_all(&reply(0));
+        world.cut_off([0], false);
+    }
+    world.run(SECOND);
+    world.assert_ok(&query);
+}
+
+#[test]
 fn an_error_names_the_node_that_the_call_needs() {
     let mut world = World::new(3);
     world.nodes[2].is_cut_off = true;
