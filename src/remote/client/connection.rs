@@ -140,10 +140,10 @@ impl<T> NodeConnection<T> {
         self.loss.or(is_silent.then_some("does not answer"))
     }
 
-    /// Returns the factor for the allowed silence. A node is silent while it encodes an answer, so a long
-    /// one could end each attempt of its query. The factor doubles from the third attempt on.
+    /// Returns the factor for the allowed silence. A node is silent while it decodes a call or encodes
+    /// an answer, so a long one could end each attempt. The factor doubles from the third attempt on.
     fn patience(&self) -> u64 {
-        1 << self.calls.query_attempts().saturating_sub(2).min(MAX_DOUBLINGS)
+        1 << self.calls.costly_attempts().saturating_sub(2).min(MAX_DOUBLINGS)
     }
 
     /// Sends cancellations and waiting calls, as far as there is room. The link takes only as much as

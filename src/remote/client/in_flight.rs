@@ -19,6 +19,8 @@ const URGENT_SHARE: usize = 64;
 /// Calls wait while those in flight have this length, in bytes. Otherwise a slow node would have to
 /// disconnect a fast client.
 const MAX_BYTES: Limit<usize> = Limit::new(32 << 20, 1..=5_000);
+/// A call of this length can keep a slow node busy, in bytes.
+const LONG_BYTES: usize = 256 << 10;
 
 /// Returns the maximum number of watches in flight. They can last for hours, so commands need room of
 /// their own.
@@ -76,10 +78,13 @@ impl<T> InFlight<T> {
         Lane::ALL.into_iter().any(|lane| lane != Lane::Watch && !self.open[lane].is_empty())
     }
 
-    /// Returns the highest number of times that one of the queries was sent.
-    pub(super) fn query_attempts(&self) -> u32 {
-        let queries = [Lane::Query, Lane::Local].into_iter().flat_map(|it| self.open[it].values());
-        queries.map(|sent| sent.open.attempts()).max().unwrap_or(0)
+    /// Returns the highest number of times that a query or a long call was sent.
+    pub(super) fn costly_attempts(&self) -> u32 {
+        let is_costly = |sent: &&Sent<T>| {
+            sent.bytes >= LONG_BYTES || matches!(sent.open.call.lane(), Lane::Query | Lane::Local)
+        };
+        let costly = self.open.0.iter().flat_map(BTreeMap::values).filter(is_costly);
+        costly.map(|sent| sent.open.attempts()).max().unwrap_or(0)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &OpenCall<T>> {

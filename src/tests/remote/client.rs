@@ -191,18 +191,21 @@ fn long_round_trips_work_and_keep_their_connections() {
 }
 
 #[test]
-fn a_query_ends_although_its_node_is_silent_while_it_encodes_the_answer() {
-    let mut world = World::new(1);
-    let query = world.request(Request::query(&()), HOUR);
-    for _ in 0..4 {
+fn a_query_or_a_long_command_ends_although_it_keeps_its_node_silent() {
+    let (short, long) = (Request::from(1), Request::from("x".repeat(300_000)));
+    for (request, outcome) in [(Request::query(&()), "ok"), (long, "ok"), (short, "pending")] {
+        let mut world = World::new(1);
+        let call = world.request(request, HOUR);
+        for _ in 0..4 {
+            world.run(SECOND);
+            world.cut_off([0], true);
+            world.run(2 * SECOND);
+            world.nodes[0].answer_all(&reply(0));
+            world.cut_off([0], false);
+        }
         world.run(SECOND);
-        world.cut_off([0], true);
-        world.run(2 * SECOND);
-        world.nodes[0].answer_all(&reply(0));
-        world.cut_off([0], false);
+        world.assert_outcome(&call, outcome);
     }
-    world.run(SECOND);
-    world.assert_ok(&query);
 }
 
 #[test]
