@@ -86,7 +86,7 @@ class _Job(_Claim, Generic[V]):
 
     def __del__(self) -> None:
         with contextlib.suppress(Exception):  # in a forked child, or at the end of the interpreter
-            if self.is_held() and not self._has_transaction:
+            if self.is_held() and not (self._has_transaction or _runtime.current().is_exiting):
                 text = "a job returns, because it was dropped without `with job` or `job.done()`"
                 _runtime.logger.warning(text)
 

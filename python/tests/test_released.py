@@ -18,7 +18,8 @@ DESCRIBE = """
 
     def describe(path, item):
         items[path] = {"bases": [], "parameters": []}
-        if inspect.isclass(item):
+        # Python 3.10 takes an alias such as `type[S]` for a class.
+        if inspect.isclass(item) and type(item).__name__ != "GenericAlias":
             items[path]["bases"] = [it.__name__ for it in item.__mro__ if it.__name__[0] != "_"]
             for name in [*dir(item), *getattr(item, "__dataclass_fields__", [])]:
                 member = getattr(item, name, None)
