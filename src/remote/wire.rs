@@ -48,7 +48,7 @@ pub(crate) const CLIENTS: ClusterId = ClusterId(u64::MAX);
 /// Maximum number of clients of a node.
 pub(super) const MAX_CLIENTS: usize = 1_024;
 /// A client gives up a node that is silent for two election timeouts, but not before this time, in
-/// microseconds. A repeated query or long call extends both.
+/// microseconds. It waits longer after it has repeated a query or a long call.
 pub(super) const MIN_SILENCE_US: u64 = 600_000;
 /// Maximum number of unanswered calls on one connection.
 pub(super) const MAX_IN_FLIGHT: Limit<usize> = Limit::new(8_192, 16..=32);

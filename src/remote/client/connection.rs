@@ -17,7 +17,7 @@ use super::in_flight::InFlight;
 pub(super) const PING_US: u64 = 100_000;
 /// Their interval at other times, in microseconds.
 const IDLE_PING_US: u64 = 1_000_000;
-/// How often the allowed silence of a node can double. See `patience`.
+/// How often the allowed silence of a node can double. See `silence_factor`.
 const MAX_DOUBLINGS: u32 = 3;
 
 /// Returns the interval of the hellos or pings. `silent_us` is how long an answer has been overdue.
@@ -135,14 +135,17 @@ impl<T> NodeConnection<T> {
     pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
         self.link.update(now);
         let overdue_us = self.overdue_us(now);
+        // The first comparison avoids a visit of all calls in each iteration.
         let is_silent =
-            overdue_us > max_silence_us && overdue_us > max_silence_us * self.patience();
+            overdue_us > max_silence_us && overdue_us > max_silence_us * self.silence_factor();
         self.loss.or(is_silent.then_some("does not answer"))
     }
 
-    /// Returns the factor for the allowed silence. A node is silent while it decodes a call or encodes
-    /// an answer, so a long one could end each attempt. The factor doubles from the third attempt on.
-    fn patience(&self) -> u64 {
+    /// Returns the factor for the allowed silence. It doubles from the third attempt of a costly call on.
+    ///
+    /// A node sends nothing while it decodes a call or encodes an answer. With a fixed limit, a slow node
+    /// could lose its connection in each attempt.
+    fn silence_factor(&self) -> u64 {
         1 << self.calls.costly_attempts().saturating_sub(2).min(MAX_DOUBLINGS)
     }
 

@@ -78,7 +78,7 @@ impl<T> InFlight<T> {
         Lane::ALL.into_iter().any(|lane| lane != Lane::Watch && !self.open[lane].is_empty())
     }
 
-    /// Returns the highest number of times that a query or a long call was sent.
+    /// Returns the most attempts of a costly call. That is a long one, or a query, whose answer may be long.
     pub(super) fn costly_attempts(&self) -> u32 {
         let is_costly = |sent: &&Sent<T>| {
             sent.bytes >= LONG_BYTES || matches!(sent.open.call.lane(), Lane::Query | Lane::Local)

@@ -193,13 +193,19 @@ fn long_round_trips_work_and_keep_their_connections() {
 #[test]
 fn a_query_or_a_long_command_ends_although_it_keeps_its_node_silent() {
     let (short, long) = (Request::from(1), Request::from("x".repeat(300_000)));
-    for (request, outcome) in [(Request::query(&()), "ok"), (long, "ok"), (short, "pending")] {
+    for (request, silence_us, outcome) in [
+        (Request::query(&()), 4 * SECOND, "ok"),
+        (long, 4 * SECOND, "ok"),
+        // A short command, or a longer silence, still ends the connection.
+        (short, 2 * SECOND, "pending"),
+        (Request::query(&()), 6 * SECOND, "pending"),
+    ] {
         let mut world = World::new(1);
         let call = world.request(request, HOUR);
-        for _ in 0..4 {
+        for _ in 0..8 {
             world.run(SECOND);
             world.cut_off([0], true);
-            world.run(2 * SECOND);
+            world.run(silence_us);
             world.nodes[0].answer_all(&reply(0));
             world.cut_off([0], false);
         }
