@@ -64,6 +64,7 @@ const CHUNKS_IN_FLIGHT: usize = 8;
 /// # Differences from a node
 ///
 /// The client changes its node if an answer is overdue by two election timeouts, but at least 0.6 s.
+/// From the third attempt of a query or a long command on, this time doubles, up to eight times its value.
 ///
 /// - A command with a request id ends with `Unknown` if the cluster commits 65,536 other ids while it is
 ///   pending, because the cluster could then have forgotten an earlier copy.
