@@ -137,8 +137,8 @@ pub struct Holdings {
     /// no reason to call `keep_alive`.
     client: ClaimClient,
     map: Map<Record>,
-    /// Time after the end of the watchdog at which the work hangs. Until then, it may wait in a request
-    /// that an outage delays, and finish its step.
+    /// How long the program may keep a shard that the watchdog has taken, before its work counts as hanging.
+    /// It may only be waiting for a request in an outage.
     hang_time: Duration,
     calls: Calls<(u32, ShardEvent)>,
     slots: BTreeMap<u32, Slot>,

@@ -79,9 +79,13 @@ impl Shards {
     /// Waits until this process gets a further shard, also during an outage. A process that has not
     /// called it for two seconds leaves further shards to the others, until it calls again.
     ///
-    /// Fails with [`Error::Value`] if an earlier process that still takes part has another count, and with
-    /// [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard whose work
-    /// still hangs after its time and that of a request. After any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
+    /// Fails with [`Error::Value`] if an earlier process that still takes part has another count.
+    ///
+    /// Fails with [`Loss::Watchdog`] if the [watchdog](super::SharedClient::watchdog) has taken a shard, and
+    /// the program does not drop it in time. It gets one more period of the watchdog and one request timeout,
+    /// because it may only be waiting for a request in an outage.
+    ///
+    /// After any error other than that of [`within`](super::SharedClient::within), all shards are wanted back.
     pub fn acquire(&self) -> Operation<Shard> {
         let shards = self.clone();
         wait_for("acquire", &self.name, async move {

@@ -233,9 +233,13 @@ impl Participant {
             result.unwrap_or_else(|setback| self.on_setback(setback, now));
         }
         let is_busy_at = self.asked_at.filter(|_| self.waiters.is_empty()).map(|at| at + PATIENCE);
-        let returned_at = self.comeback.as_ref().and_then(|it| it.ends_at);
+        let comeback_ends_at = self.comeback.as_ref().and_then(|it| it.ends_at);
         let timers = self.timers.iter().map(|(at, _)| *at);
-        [next_at, is_busy_at, returned_at, self.retry_at].into_iter().flatten().chain(timers).min()
+        [next_at, is_busy_at, comeback_ends_at, self.retry_at]
+            .into_iter()
+            .flatten()
+            .chain(timers)
+            .min()
     }
 
     fn on_event(&mut self, event: SeatEvent, now: Duration) -> Result<(), Error> {
