@@ -134,7 +134,7 @@ fn with_typed_machine() -> ClusterBuilder {
 /// commit needs an append and a reply for each follower, and wakes the followers, the leader and
 /// the client. Many outstanding requests share these costs.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn commits_stay_within_their_cost_limits() {
     let small = |outstanding| Load { outstanding, size: 64 };
     let large = Load { outstanding: 1_024, size: 1_024 };

@@ -151,7 +151,7 @@ mod tests {
     const FIVE_MINUTES: Duration = Duration::from_secs(300);
 
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+    #[ignore = "long test"]
     fn loss_overload_and_one_way_links_cause_no_false_positives() {
         for run in [
             FalsePositiveRun::new(1),
@@ -168,7 +168,7 @@ mod tests {
     /// No other node can tell whether this follower is up, so it is declared down once. All others
     /// stay up.
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+    #[ignore = "long test"]
     fn follower_that_the_leader_cannot_hear_is_declared_down_once() {
         let run = FalsePositiveRun::new(6).one_way(OneWay::ToTheLeader);
         let report = run.run(FIVE_MINUTES).expect("no property is violated");

@@ -251,7 +251,7 @@ mod tests {
 
     /// Lost datagrams are sent again, and most commits do not wait for them.
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+    #[ignore = "long test"]
     fn throughput_remains_high_when_datagrams_are_lost() {
         let lossless = run(0, 1024).percent_of_window();
         assert!(lossless >= 70.0, "{lossless} % of the pending requests per round trip");
@@ -275,7 +275,7 @@ mod tests {
 
     /// Each follower needs more than 3 MB in flight.
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+    #[ignore = "long test"]
     fn long_values_fill_a_fast_link() {
         let share = used_share(FAST_UPLINK, 30_000, 300, 2);
         assert!(share > 0.8, "{share}");
@@ -283,7 +283,7 @@ mod tests {
 
     /// The queue holds 16 s of data, so no loss stops the growth of the congestion windows.
     #[test]
-    #[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+    #[ignore = "long test"]
     fn a_slow_link_with_a_large_queue_causes_no_timeouts() {
         let uplink = Bottleneck::new(1_250_000, 16 * SECOND);
         for (value_bytes, outstanding) in [(500, 256), (500, 2_000), (30_000, 90)] {

@@ -8,6 +8,7 @@ use std::path::Path;
 use crate::common::captured_log::captured_log;
 use crate::common::single::{single_node_config, start_node};
 use crate::common::temp_dir::TempDir;
+use crate::common::test_size::by_size;
 use crate::common::{
     Cluster, ClusterBuilder, address, ask, memory_config, request_error, state, until, until_some,
     while_repeating,
@@ -36,7 +37,7 @@ fn recreate(cluster: &mut Cluster) {
 fn restarted_cluster_has_all_acknowledged_entries() {
     let cases =
         [(10_000, restart as fn(&mut Cluster)), (7, recreate), (10_000, recreate), (7, restart)];
-    let affordable = if cfg!(debug_assertions) { 2 } else { cases.len() };
+    let affordable = by_size(2, cases.len());
     for &(snapshot_every, restart_all) in &cases[..affordable] {
         let keys = json!({"snapshot_every": snapshot_every});
         let mut cluster =

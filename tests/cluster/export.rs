@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use kontiki::{Config, Error, RaftNode, Request, export};
 use serde_json::{Value, json};
 
+use crate::common::test_size::by_size;
 use crate::common::{Cluster, ClusterBuilder, address, ask, ms, state, until, while_repeating};
 use crate::detector::{CallLog, all_up, wait};
 
@@ -102,7 +103,7 @@ fn a_running_node_can_be_exported() {
     let folder = cluster.folder(1);
     let backups = folder.with_file_name("backups");
     let mut committed = cluster.commit_everywhere(0, json!({"n": "first"}));
-    let rounds = if cfg!(debug_assertions) { 4 } else { 10 };
+    let rounds = by_size(4, 10);
     for round in 0..rounds {
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {

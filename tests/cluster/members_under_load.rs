@@ -5,6 +5,7 @@ use std::fs;
 
 use crate::common::load::Load;
 use crate::common::relay::Faults;
+use crate::common::test_size::by_size;
 use crate::common::{ClusterBuilder, ask, until, until_some, wait_reply};
 use kontiki::{Event, RaftNode, Reply, Request, RequestError, Role};
 use serde_json::json;
@@ -27,7 +28,7 @@ fn cluster_grows_to_five_and_shrinks_to_one_under_load() {
 
 /// Like the previous test, but with logs on disk and with snapshots for new nodes.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn durable_cluster_grows_with_snapshots_and_shrinks_under_load() {
     let keys = json!({"request_timeout_ms": 20_000, "snapshot_every": 50});
     grow_and_shrink(ClusterBuilder::voters(1).keys(keys).durable(), true);
@@ -155,7 +156,7 @@ fn nodes_become_voters_again_after_their_folders_are_deleted() {
 /// the leader repeats its reply.
 /// Pitfalls: overlapping-changes, removed-node-campaigns.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn members_can_be_changed_with_20_percent_packet_loss() {
     let keys = json!({"request_timeout_ms": 20_000, "snapshot_every": 200});
     Load::run(ClusterBuilder::voters(4).keys(keys).relay(61), |load| {
@@ -225,7 +226,7 @@ fn replies_match_their_requests_after_the_leader_is_removed() {
     let cluster = builder.start();
     cluster.commit_everywhere(0, json!({"n": "before"}));
     let mut n = 0;
-    let rounds = if cfg!(debug_assertions) { 3 } else { 10 };
+    let rounds = by_size(3, 10);
     for _ in 0..rounds {
         let leader = cluster.wait_leader();
         let node = cluster.node(leader);

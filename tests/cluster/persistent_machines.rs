@@ -238,7 +238,7 @@ fn a_leader_does_not_hand_over_during_a_slow_snapshot_for_a_member() {
 /// The leader's state machine is ahead of its latest snapshot, so the leader must first raise its
 /// commit index.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_majority_continues_if_the_state_machine_is_ahead_of_the_snapshot() {
     let mut lists = Lists::start(20);
     lists.control.saves_each_entry.store(true, Ordering::SeqCst);
@@ -255,7 +255,7 @@ fn a_majority_continues_if_the_state_machine_is_ahead_of_the_snapshot() {
 
 /// A complete snapshot can be large, so the log is kept longer for followers that return soon.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_follower_that_was_away_for_some_seconds_needs_no_snapshot() {
     let mut lists = Lists::start(100);
     lists.commit(0, 300);
@@ -269,7 +269,7 @@ fn a_follower_that_was_away_for_some_seconds_needs_no_snapshot() {
 /// The logs are compacted even if a member needs a snapshot that cannot be created, or cannot be
 /// sent because the member is down.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn logs_are_compacted_while_a_member_waits_for_a_snapshot() {
     let mut lists = Lists::start(10);
     lists.commit(0, 50);

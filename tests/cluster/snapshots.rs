@@ -15,6 +15,7 @@ use crate::common;
 use crate::common::machine::Tally;
 use crate::common::relay::Faults;
 use crate::common::temp_dir::disk_usage;
+use crate::common::test_size::by_size;
 use crate::common::{
     Cluster, ClusterBuilder, FIRST_SNAPSHOT, ask, ms, request_error, state, until, until_some,
     wait_reply, while_repeating,
@@ -335,7 +336,7 @@ fn slow_state_machine_does_not_delay_heartbeats() {
 #[test]
 fn stopped_follower_catches_up_with_a_snapshot() {
     let cases = [(true, true), (false, false), (true, false), (false, true)];
-    let affordable = if cfg!(debug_assertions) { 2 } else { cases.len() };
+    let affordable = by_size(2, cases.len());
     for &(durable, dropped) in &cases[..affordable] {
         let call_log = CallLog::default();
         // The leader keeps old entries for recently active members. The duration depends on these
@@ -390,14 +391,14 @@ fn stopped_follower_catches_up_with_a_snapshot() {
     }
 }
 
-/// A follower is stopped while 100,000 entries are committed (20,000 in a debug build), and
+/// A follower is stopped while 100,000 entries are committed, and
 /// restarts while the network drops 20 % of the datagrams. It receives a snapshot in chunks and
 /// then serves requests, while the others continue to commit. If this machine has an address
 /// other than loopback, the nodes use it, and limit their datagrams to the size of a network
 /// packet. The snapshot is then split into hundreds of datagrams. Pitfalls: crash-during-snapshot,
 /// leader-without-snapshot.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn follower_catches_up_many_entries_with_20_percent_packet_loss() {
     const ENTRIES: u64 = 100_000;
     let call_log = CallLog::default();

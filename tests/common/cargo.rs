@@ -14,8 +14,15 @@ pub fn build(arguments: &[&str]) -> Vec<Value> {
     cargo.args(["build", "--message-format=json-render-diagnostics"]).args(arguments);
     // Cargo reuses the compiled dependencies only with the same packages, profile and directory.
     cargo.arg("--manifest-path").arg(workspace_manifest());
-    cargo.args((!cfg!(debug_assertions)).then_some("--release"));
-    cargo.arg("--target-dir").arg(Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name(""));
+    let target_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("");
+    cargo.arg("--target-dir").arg(&target_dir);
+    let profile = own_profile(&target_dir);
+    cargo.args(["--profile", profile]);
+    if profile == "optimized" {
+        // The scripts in `.ci` use this profile only with this selection.
+        let selection = ["--workspace", "--all-features"];
+        cargo.args(selection.into_iter().filter(|flag| !arguments.contains(flag)));
+    }
     // Cargo sets these variables for a test. The build script of ring depends on them, so Cargo
     // would compile ring and the library again, both now and in the next `cargo test`.
     for (name, _) in env::vars_os() {
@@ -29,6 +36,13 @@ pub fn build(arguments: &[&str]) -> Vec<Value> {
     let messages = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
     let messages = messages.map(|message| message.expect("JSON"));
     messages.filter(|message| message["reason"] == "compiler-artifact").collect()
+}
+
+/// Returns the profile with which this test was built.
+fn own_profile(target_dir: &Path) -> &'static str {
+    let this = env::current_exe().expect("the path of this test");
+    let is_own = |profile: &&str| this.starts_with(target_dir.join(profile));
+    ["optimized", "release"].into_iter().find(is_own).unwrap_or("dev")
 }
 
 fn workspace_manifest() -> String {

@@ -25,6 +25,8 @@ pub mod skipped;
 pub mod small_disk;
 pub mod stored_files;
 pub mod temp_dir;
+#[path = "../../src/types/test_size.rs"]
+pub mod test_size;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};

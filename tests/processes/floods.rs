@@ -16,32 +16,47 @@ use crate::common::program::has_passed_in_own_process;
 use crate::common::relay::RecordedDatagram;
 use crate::common::rng::TestRng;
 use crate::common::secret_variants::with_and_without_secret;
+use crate::common::test_size::{by_size, is_full_size};
 use crate::common::{Cluster, ClusterBuilder, SetOnDrop, ask, resident_mib};
 use kontiki::Request;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::UdpGsoSegment;
 use serde_json::json;
 
-/// Number of different datagrams in a flood. They are sent repeatedly, because creating a datagram
-/// takes longer than sending it.
-const DATAGRAM_COUNT: usize = if cfg!(debug_assertions) { 10_000 } else { 20_000 };
-/// Datagrams per second to each of the two nodes.
-const RATE: f64 = if cfg!(debug_assertions) { 8_000.0 } else { 130_000.0 };
+struct Size {
+    /// Number of different datagrams in a flood. They are sent repeatedly, because creating a
+    /// datagram takes longer than sending it.
+    datagram_count: usize,
+    /// Datagrams per second to each of the two nodes.
+    rate: f64,
+    duration: Duration,
+    /// Limit for the CPU time per datagram in microseconds, on a slow machine.
+    max_cpu_us: f64,
+}
+
+const SMALL: Size = Size {
+    datagram_count: 10_000,
+    rate: 8_000.0,
+    duration: Duration::from_secs(1),
+    max_cpu_us: 200.0,
+};
+const FULL: Size = Size {
+    datagram_count: 20_000,
+    rate: 130_000.0,
+    duration: Duration::from_secs(2),
+    max_cpu_us: 30.0,
+};
 /// Maximum number of datagrams per system call. Linux accepts at least this number.
 const BURST: usize = 16;
-/// Duration of a flood.
-const DURATION: Duration = Duration::from_secs(if cfg!(debug_assertions) { 1 } else { 2 });
 /// Minimum number of datagrams in a flood, and the time after which it ends even with fewer ones.
 const MIN_SENT: u64 = 10_000;
 const MAX_DURATION: Duration = Duration::from_secs(20);
-/// In a debug build, a flood that lasts this long pauses after each burst. Other tests may leave the
-/// nodes too little CPU time for the full rate. Release builds always keep this rate.
+/// In a small test, a flood that lasts this long pauses after each burst. Other tests may leave the
+/// nodes too little CPU time for the full rate. A full test always keeps this rate.
 const SLOW_AFTER: Duration = Duration::from_secs(10);
 const SLOW_PAUSE: Duration = Duration::from_millis(20);
 /// Limit for the additional memory in MiB. A link can buffer up to 32 MiB of long messages.
 const MAX_MEMORY_MIB: u64 = 80;
-/// Limit for the CPU time per datagram in microseconds, on a slow machine.
-const MAX_CPU_US: f64 = if cfg!(debug_assertions) { 200.0 } else { 30.0 };
 
 /// Each flood needs a large part of the processor, so only one runs at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -156,7 +171,8 @@ fn flood(
     }
     let (cluster, headers, recording) = cluster(sealed);
     let mut make = make(headers, recording);
-    let datagrams: Vec<Vec<u8>> = (0..DATAGRAM_COUNT).map(|number| make(number % 2)).collect();
+    let size = by_size(SMALL, FULL);
+    let datagrams: Vec<Vec<u8>> = (0..size.datagram_count).map(|number| make(number % 2)).collect();
     let addresses = [0, 1].map(|node_index| cluster.addresses[node_index]);
     let (memory, spent, lost) = (resident(), cpu_time_us(), dropped(&addresses));
     let (over, sent) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -177,9 +193,9 @@ fn flood(
                     let count = burst.send(&socket);
                     sent.fetch_add(count, Ordering::Relaxed);
                     own_sent += count;
-                    let due = begun + Duration::from_secs_f64(own_sent as f64 / RATE);
+                    let due = begun + Duration::from_secs_f64(own_sent as f64 / size.rate);
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
-                    if cfg!(debug_assertions) && begun.elapsed() > SLOW_AFTER {
+                    if begun.elapsed() > SLOW_AFTER && !is_full_size() {
                         std::thread::sleep(SLOW_PAUSE);
                     }
                 }
@@ -188,7 +204,7 @@ fn flood(
         let _end = SetOnDrop(&over);
         let is_too_short =
             || sent.load(Ordering::Relaxed) <= MIN_SENT && begun.elapsed() < MAX_DURATION;
-        while begun.elapsed() < DURATION || commits < 5 || is_too_short() {
+        while begun.elapsed() < size.duration || commits < 5 || is_too_short() {
             // On a busy machine, the node can hardly receive anything else.
             let request = Request::from(json!(commits)).within(Duration::from_secs(35));
             ask(cluster.node(commits % 2), request);
@@ -210,7 +226,7 @@ fn flood(
     );
     assert!(sent > MIN_SENT, "only {sent} datagrams were sent");
     assert!(more < MAX_MEMORY_MIB, "memory use grew by {more} MiB");
-    assert!(spent / taken < MAX_CPU_US, "{:.1} us per received datagram", spent / taken);
+    assert!(spent / taken < size.max_cpu_us, "{:.1} us per received datagram", spent / taken);
     // With encryption, the forged frames make the real frames of the third node look like replays.
     // The other nodes accept its frames again after it has restarted.
     cluster.node(2).stop();

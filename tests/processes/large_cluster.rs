@@ -26,7 +26,7 @@ fn commit_through_all(cluster: &Cluster, when: &str) -> Result<(), BoxError> {
 /// The work of each node must not grow much faster than the cluster. Otherwise the nodes overload
 /// the machine, and never elect a leader again.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "overloads the machine in a debug build")]
+#[ignore = "long test"]
 fn a_cluster_of_256_members_starts_and_recovers() -> Result<(), BoxError> {
     // Each node has several file descriptors.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;

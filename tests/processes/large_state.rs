@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::common::child::child;
 use crate::common::temp_dir::TempDir;
+use crate::common::test_size::by_size;
 use crate::common::{address, skipped, until, until_some};
 
 /// The program of a node with a large state. The benchmark `large_state` uses it, too.
@@ -17,13 +18,20 @@ use crate::common::{address, skipped, until, until_some};
 #[allow(dead_code)] // only the child process runs the program
 mod node;
 
-const STATE_MB: u64 = if cfg!(debug_assertions) { 128 } else { 1_000 };
 /// The memory for receiving a snapshot, according to the manual. The allocator can keep it while
 /// the node restores the state.
 const RECEIVING_MB: u64 = 48;
-const LIMIT_MB: u64 = STATE_MB * 12 / 10 + RECEIVING_MB;
-const _: () = assert!(LIMIT_MB < 2 * STATE_MB, "a copy of the state must exceed the limit");
 const SNAPSHOT_EVERY: u64 = 40;
+
+fn state_mb() -> u64 {
+    by_size(128, 1_000)
+}
+
+fn limit_mb() -> u64 {
+    let limit_mb = state_mb() * 12 / 10 + RECEIVING_MB;
+    assert!(limit_mb < 2 * state_mb(), "a copy of the state must exceed the limit");
+    limit_mb
+}
 
 /// A cgroup with a memory limit. It is removed on drop.
 struct Cgroup(PathBuf);
@@ -40,7 +48,7 @@ impl Cgroup {
             fs::create_dir(&group).ok()?;
             let group = Cgroup(group);
             let is_limited = group.0.join(limit).exists()
-                && fs::write(group.0.join(limit), (LIMIT_MB << 20).to_string()).is_ok();
+                && fs::write(group.0.join(limit), (limit_mb() << 20).to_string()).is_ok();
             is_limited.then_some(group)
         })
     }
@@ -85,7 +93,7 @@ impl NodeProcess {
     }
 
     fn wait_for_state(&mut self) {
-        until("the whole state", || self.ask(&json!("size")) == json!(STATE_MB));
+        until("the whole state", || self.ask(&json!("size")) == json!(state_mb()));
     }
 }
 
@@ -117,10 +125,10 @@ fn a_large_state_fits_into_a_small_cgroup() {
     }
 
     let mut a = NodeProcess::start(dir.path(), "a", &first);
-    a.ask(&json!({"fill": STATE_MB, "after": SNAPSHOT_EVERY}));
+    a.ask(&json!({"fill": state_mb(), "after": SNAPSHOT_EVERY}));
     a.ask(&json!("reset")); // lets the client send commands
     let snapshot_of = |name: &str| {
-        let path = node::snapshot_file(&dir.path().join("data").join(name), STATE_MB)?;
+        let path = node::snapshot_file(&dir.path().join("data").join(name), state_mb())?;
         path.file_name().map(ToOwned::to_owned)
     };
     let snapshot = until_some("a snapshot of the whole state", || snapshot_of("a"));

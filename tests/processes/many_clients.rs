@@ -68,7 +68,7 @@ fn the_limits_hold_with_64_clients_one_of_which_stops_reading() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "needs all cores in a debug build")]
+#[ignore = "long test"]
 fn the_limits_hold_with_1024_clients_one_of_which_stops_reading() {
     // Each client has a socket, a poll and a waker.
     let (_, max_files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();

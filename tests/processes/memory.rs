@@ -8,6 +8,7 @@ use std::process::Stdio;
 
 use self::clusters::RESTARTS;
 use crate::common::child::child;
+use crate::common::test_size::by_size;
 
 #[path = "../children/memory.rs"]
 #[allow(dead_code)] // only the child process runs the program
@@ -47,12 +48,12 @@ fn compare(few: u64, many: u64) {
 #[test]
 #[ignore = "host test: memory"]
 fn memory_does_not_grow_after_a_hundred_thousand_values() {
-    compare(100_000, if cfg!(debug_assertions) { 300_000 } else { 1_000_000 });
+    compare(100_000, by_size(300_000, 1_000_000));
 }
 
 /// A longer version of the previous test.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn memory_does_not_grow_with_ten_million_values() {
     compare(100_000, 10_000_000);
 }
@@ -65,7 +66,7 @@ const SLOW_KB: u64 = 512 * 1024;
 /// Pitfall slow-state-machine: commits one gigabyte while a slow state machine applies only a small
 /// part of it.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn memory_is_limited_with_a_slow_state_machine() {
     let kilobytes = memory_in("cluster_with_slow_machine", 64 * 1024);
     assert!(kilobytes < SLOW_KB, "{kilobytes} KB");
@@ -74,7 +75,7 @@ fn memory_is_limited_with_a_slow_state_machine() {
 /// Pitfall growing-reply-cache: the last replies of a session stay cached after its node has
 /// restarted, until the session expires. They must not keep the memory of later replies.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn memory_does_not_grow_with_the_number_of_restarts() {
     let [none, many] = [0, RESTARTS].map(|restarts| memory_in("cluster_with_restarts", restarts));
     assert!(many < none + 10 * 1024, "the memory grew from {none} KB to {many} KB");

@@ -8,7 +8,7 @@
 //!             ──"?"───►                             ──► "all {"1":1,"2":1,..}"
 //! ```
 //!
-//! The test runs for 15 seconds, for 5 seconds in a debug build, or for `KILLS_SECONDS`.
+//! The test runs for 5 seconds, for 15 seconds with `TEST_SIZE=full`, or for `KILLS_SECONDS`.
 //! `KILLS_SEED` sets the seed of the random numbers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -22,6 +22,7 @@ use crate::common::child::child;
 use crate::common::processes::{Cluster, NAMES, Node};
 use crate::common::rng::TestRng;
 use crate::common::temp_dir::disk_usage;
+use crate::common::test_size::by_size;
 use crate::common::{TIMEOUT, ms};
 
 #[path = "../children/sigkill.rs"]
@@ -170,7 +171,7 @@ fn number_of(variable: &str, default: u64) -> u64 {
 /// Pitfall: divergent-log-not-repaired.
 #[test]
 fn acknowledged_requests_survive_repeated_sigkill() {
-    let seconds = number_of("KILLS_SECONDS", if cfg!(debug_assertions) { 5 } else { 15 });
+    let seconds = number_of("KILLS_SECONDS", by_size(5, 15));
     let duration = Duration::from_secs(seconds);
     let min_acknowledged = 50 * seconds as usize;
     let seed = number_of("KILLS_SEED", u64::from(std::process::id()));

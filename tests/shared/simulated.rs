@@ -5,7 +5,7 @@ use serde_json::{Value, from_value, json};
 
 use crate::history::{CallId, History};
 use crate::operations::{Answer, Object, Operation, Outcome, Step, counter_name, map_and_key};
-use crate::simulator::{Load, SEEDS, request, simulate};
+use crate::simulator::{Load, request, seeds, simulate};
 
 #[derive(Default)]
 struct Clients {
@@ -113,7 +113,7 @@ fn decode(operation: &Operation, reply: &Value) -> Answer {
 #[test]
 fn maps_counters_and_transactions_are_linearizable_in_the_simulator() {
     let (mut answers, mut commits, mut conflicts, mut open_writes, mut leaders) = (0, 0, 0, 0, 0);
-    for seed in SEEDS {
+    for seed in seeds() {
         let (report, Clients { history, .. }) = simulate(seed, Clients::default());
         history.check().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         answers += history.answers().count();
@@ -128,7 +128,7 @@ fn maps_counters_and_transactions_are_linearizable_in_the_simulator() {
     );
     println!("{summary}");
     let has_transactions = commits > 30 && conflicts > 10;
-    let has_faults = open_writes > 0 && leaders > SEEDS.end;
+    let has_faults = open_writes > 0 && leaders > seeds().end;
     assert!(answers > 300 && has_transactions && has_faults, "too few events: {summary}");
 }
 
@@ -138,5 +138,5 @@ fn a_map_that_ignores_versions_is_not_linearizable() {
         let (_, clients) = simulate(seed, Clients { ignores_versions: true, ..Clients::default() });
         clients.history.check().is_err()
     };
-    assert!(SEEDS.into_iter().any(finds_it));
+    assert!(seeds().any(finds_it));
 }

@@ -10,7 +10,7 @@ use kontiki::sim::SimRng;
 use serde_json::{Value, json};
 
 use crate::operations::Outcome;
-use crate::simulator::{Load, SEEDS, request, simulate};
+use crate::simulator::{Load, request, seeds, simulate};
 
 #[derive(Clone, Copy)]
 struct Claim {
@@ -160,7 +160,7 @@ impl Load for Workers {
 #[test]
 fn each_job_takes_effect_once_in_the_simulator() {
     let mut totals = BTreeMap::<_, u64>::new();
-    for seed in SEEDS {
+    for seed in seeds() {
         for (event, count) in simulate(seed, Workers::default()).1.counts {
             *totals.entry(event).or_default() += count;
         }

@@ -11,10 +11,13 @@ use kontiki::shared::Shared;
 use kontiki::sim::{Report, SimRng, Simulation};
 use serde_json::{Value, json};
 
+use crate::common::test_size::by_size;
 use crate::operations::Outcome;
 
-/// The clients of seeds 0 and 1 hardly pause, which takes long in a debug build.
-pub const SEEDS: Range<u64> = if cfg!(debug_assertions) { 2..6 } else { 0..300 };
+/// A small test omits the seeds 0 and 1. Their clients hardly pause, which takes long.
+pub fn seeds() -> Range<u64> {
+    by_size(2..6, 0..300)
+}
 
 /// Chooses the requests of all clients, and receives their outcomes.
 pub trait Load: Default + 'static {

@@ -114,7 +114,7 @@ fn replies(request: fn() -> Request, outstanding: usize, loss_permille: u32) -> 
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_client_of_a_follower_keeps_most_of_its_throughput_at_one_percent_loss() {
     let percent = |request, k| 100 * replies(request, k, 10) / replies(request, k, 0);
     let percents = [command, query].map(|request| [1, 16].map(|k| percent(request, k)));

@@ -14,6 +14,7 @@ use crate::sim::network::Arrival;
 use crate::types::ids::{Index, Time};
 use crate::types::keyring::Keyring;
 use crate::types::membership::address::NodeAddress;
+use crate::types::test_size::by_size;
 
 /// A network in which each node has the IPv4 and the IPv6 address of its current host.
 struct MovingNetwork {
@@ -174,7 +175,7 @@ fn move_nodes(cluster: &mut TestCluster, rng: &mut SimRng) {
 
 #[test]
 fn all_nodes_commit_long_commands_after_moves_and_wrong_lookups() {
-    for seed in 0..if cfg!(debug_assertions) { 2 } else { 30 } {
+    for seed in 0..by_size(2, 30) {
         println!("seed {seed}");
         let (mut cluster, mut rng) = (start(seed), SimRng::new(seed + 1_000_000));
         cluster.network.links.faults.loss_permille = *rng.pick(&[0, 0, 30]);

@@ -132,7 +132,7 @@ fn a_truncated_command_is_sent_before_the_next_one() {
 
 /// A remote client may have sent the same command to another node, long ago.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_pinned_command_is_not_applied_after_its_id_may_have_been_forgotten() {
     let (mut cluster, leader) = TestCluster::with_leader(1, false, 1);
     for batch in 0..20 {

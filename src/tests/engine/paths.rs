@@ -6,6 +6,7 @@ use serde_json::json;
 use super::cluster::{FaultyNetwork, TestCluster};
 use crate::api::request::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
+use crate::types::test_size::by_size;
 
 fn on_a_path_of(trip: u64) -> (TestCluster, usize) {
     let mut cluster = TestCluster::start(3, true, 3);
@@ -48,7 +49,7 @@ fn a_large_cluster_bootstraps_between_hosts() {
 /// Each command needs two datagrams. More commands are in transit than the transport can queue as
 /// separate messages.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn many_commands_of_two_datagrams_are_committed_in_time() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut TestCluster| {
@@ -82,7 +83,7 @@ fn the_age_of_the_state_is_known_although_the_log_is_compacted_often() {
 
 /// A command of two datagrams among many short ones does not interrupt the stream of appends.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_long_command_does_not_delay_short_ones_behind_it() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut TestCluster, number: usize| {
@@ -98,7 +99,7 @@ fn a_long_command_does_not_delay_short_ones_behind_it() {
 /// Each command is sent in an append of its own. After the loss, the congestion window limits these
 /// appends, although it has never been used and is still small.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn many_short_appends_recover_quickly_from_a_loss() {
     let (mut cluster, leader) = between_hosts();
     let send = |cluster: &mut TestCluster, number: usize| {
@@ -119,7 +120,7 @@ fn many_short_appends_recover_quickly_from_a_loss() {
 #[test]
 fn many_long_commands_of_a_follower_are_committed_in_time() {
     let cases = [(1_000, 2_000), (12, 4_000_000)];
-    let affordable = if cfg!(debug_assertions) { 1 } else { cases.len() };
+    let affordable = by_size(1, cases.len());
     for &(count, length) in &cases[..affordable] {
         let mut cluster = TestCluster::start(3, true, 1);
         let follower = (cluster.wait_for_leader(None) + 1) % 3;
@@ -151,10 +152,10 @@ fn reads_are_answered_on_paths_slower_than_the_retry_interval() {
 #[test]
 fn many_reads_do_not_depose_the_leader() {
     let cases = [(20_000, 500), (2_000, 50), (500, 20)];
-    let affordable = if cfg!(debug_assertions) { 2 } else { cases.len() };
+    let affordable = by_size(2, cases.len());
     for &(trip, every) in &cases[..affordable] {
         let (mut cluster, leader) = on_a_path_of(trip);
-        let end = cluster.now().plus(SECOND / if cfg!(debug_assertions) { 10 } else { 2 });
+        let end = cluster.now().plus(SECOND / by_size(10, 2));
         while cluster.now() < end {
             cluster.request(leader, Request::query(&()));
             cluster.run_for(every);
@@ -195,7 +196,7 @@ fn a_lost_first_append_does_not_cause_a_transfer_of_the_whole_log() {
 /// The round trip is longer than the initial timeout. It must be measured, so that a burst is sent
 /// only once.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_burst_is_sent_once_on_a_slow_path() {
     for trip in [5, 16, 20, 30] {
         let (mut cluster, leader) = on_a_path_of(trip * MILLISECOND);
@@ -212,7 +213,7 @@ fn a_burst_is_sent_once_on_a_slow_path() {
 /// A command that needs many datagrams takes long to arrive. It must not be sent again in this
 /// time.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_long_command_is_not_sent_again_while_in_transit() {
     for (size, jitter) in [(20_000, 0), (700_000, 0), (700_000, 3_000), (1_000_000, 200)] {
         let (mut cluster, leader) = on_a_path_of(20 * MILLISECOND);
@@ -251,7 +252,7 @@ fn a_command_in_the_log_is_not_sent_again() {
 /// If the round trip is about as long as the retry interval, a follower repeats commands that have
 /// already arrived. The leader must not append them again.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
     let trip = 50;
     for jitter in [0, 10] {
@@ -272,7 +273,7 @@ fn repeated_commands_do_not_fill_the_log_on_slow_paths() {
 /// The first command is lost, and more commands follow than a session accepts. All must be
 /// committed once, with few additional entries in the log.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_lost_command_delays_no_more_than_the_session_window() {
     let (mut cluster, leader) = TestCluster::with_leader(3, false, 5);
     let other = (leader + 1) % 3;
@@ -297,7 +298,7 @@ fn a_lost_command_delays_no_more_than_the_session_window() {
 /// arrive early. They must be sent again immediately, although all their fragments have arrived.
 /// Found by the simulator: each dozen entries took 0.2 s.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn reordered_long_entries_are_sent_again_immediately() {
     let mut worst = 0;
     for seed in 0..4 {

@@ -199,7 +199,7 @@ impl Load {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_voter_that_needs_one_snapshot_after_another_can_replace_a_failed_one() {
     let mut load = Load::new(MIB);
     assert!(load.run() >= 2);
@@ -208,7 +208,7 @@ fn a_voter_that_needs_one_snapshot_after_another_can_replace_a_failed_one() {
 
 /// The log stops growing after the failure, so the next transfer ends.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_voter_whose_snapshots_always_start_over_can_replace_a_failed_one() {
     let mut load = Load::new(16 * MIB);
     assert_eq!(load.run(), 0);

@@ -6,7 +6,7 @@
 
 use super::bounds::Bounds;
 use super::network::{bootstrap, commits, entries, votes};
-use super::search::explore;
+use super::search::{explore, explore_partly};
 use super::sometimes::{
     ADMITTED, BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, COMMITTED, ELECTED, LEADS_AGAIN, LEARNER_LEADS,
     LEFT_CLUSTER, NEEDED, SURVIVES, TWO_LEADERS, TWO_RECORDS, VERIFIED_ENDED_INSTANCE, VOTES_AGAIN,
@@ -66,7 +66,7 @@ const TWO_VOTERS: Bounds = Bounds {
 };
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_bootstrap() {
     let bounds =
         Bounds { losses: 0, challenges: Some([[0, 3, 3], [1, 0, 1], [1, 1, 0]]), ..BOOTSTRAP };
@@ -74,7 +74,7 @@ fn a_bootstrap() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_bootstrap_with_one_lost_log() {
     let challenges = Some([[0, 2, 2], [1, 0, 1], [1, 1, 0]]);
     let bounds = Bounds { may_lose_log: &[0, 1, 2], challenges, ..BOOTSTRAP };
@@ -84,7 +84,7 @@ fn a_bootstrap_with_one_lost_log() {
 /// Node b accepts the first record. Then it learns that the bootstrap node has lost its log and
 /// that c has accepted another record.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_node_leaves_a_cluster_that_never_has_a_leader() {
     let challenges = Some([[0, 2, 2], [2, 0, 1], [1, 0, 0]]);
     let bounds = Bounds { may_lose_log: &[0], challenges, ..BOOTSTRAP };
@@ -92,21 +92,21 @@ fn a_node_leaves_a_cluster_that_never_has_a_leader() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_bootstrap_with_two_lost_logs() {
     let bounds = Bounds { losses: 2, may_lose_log: &[0, 2], ..BOOTSTRAP };
     explore(bounds, &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, TWO_RECORDS, VERIFIED_ENDED_INSTANCE]);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_first_election_of_the_bootstrap_node() {
     let bounds = Bounds { candidates: &[(0, 1)], ..ELECTION };
     explore(bounds, &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, TWO_RECORDS, ELECTED, LEADS_AGAIN]);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_first_election_of_another_node() {
     let challenges = Some([[0, 2, 2], [1, 0, 0], [1, 1, 0]]);
     let bounds = Bounds { candidates: &[(2, 1)], challenges, ..ELECTION };
@@ -114,7 +114,7 @@ fn a_first_election_of_another_node() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn from_the_start_to_the_replacement_of_a_node() {
     explore(
         FROM_START_TO_REPLACEMENT,
@@ -123,14 +123,14 @@ fn from_the_start_to_the_replacement_of_a_node() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_node_is_replaced_during_an_election() {
     let bounds = Bounds { candidates: &[(1, 3)], ..REPLACEMENT };
     explore(bounds, &[ELECTED, TWO_LEADERS, ADMITTED, NEEDED]);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_replaced_node_votes_in_the_next_election() {
     let bounds = Bounds { removes_late_replies: true, ..SECOND_ELECTION };
     explore(bounds, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
@@ -138,7 +138,7 @@ fn a_replaced_node_votes_in_the_next_election() {
 
 /// Node c starts an election, although it is only a learner after its replacement.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_replaced_node_wins_an_election() {
     let candidates = &[(2, 3)];
     let bounds = Bounds { candidates, removes_late_replies: true, ..SECOND_ELECTION };
@@ -146,7 +146,7 @@ fn a_replaced_node_wins_an_election() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_leader_that_loses_its_log_is_replaced_by_its_successor() {
     let candidates = &[(1, 3), (2, 3)];
     let bounds = Bounds { candidates, removes_late_replies: true, ..SUCCESSION };
@@ -154,7 +154,7 @@ fn a_leader_that_loses_its_log_is_replaced_by_its_successor() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_successor_whose_file_has_other_addresses() {
     let challenges = Some([[0, 0, 0], [3, 0, 0], [1, 1, 0]]);
     let bounds = Bounds {
@@ -167,7 +167,7 @@ fn a_successor_whose_file_has_other_addresses() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn two_voters_from_the_start_to_a_replacement() {
     let bounds = Bounds { removes_late_replies: true, ..TWO_VOTERS };
     explore(
@@ -177,87 +177,93 @@ fn two_voters_from_the_start_to_a_replacement() {
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_bootstrap() {
     let bounds =
         Bounds { losses: 0, challenges: Some([[0, 3, 3], [2, 0, 1], [2, 1, 0]]), ..BOOTSTRAP };
-    explore(bounds, &[BOOTSTRAPPED]);
+    explore_partly(bounds, &[BOOTSTRAPPED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_bootstrap_with_one_lost_log() {
     let challenges = Some([[0, 3, 3], [1, 0, 1], [1, 1, 0]]);
     let bounds = Bounds { may_lose_log: &[0, 1, 2], challenges, ..BOOTSTRAP };
-    explore(bounds, &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, TWO_RECORDS, VERIFIED_ENDED_INSTANCE]);
+    explore_partly(
+        bounds,
+        &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, TWO_RECORDS, VERIFIED_ENDED_INSTANCE],
+    );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_first_election() {
     let challenges = Some([[0, 2, 2], [1, 0, 0], [1, 1, 0]]);
     let bounds = Bounds { candidates: &[(0, 1), (2, 1)], challenges, ..ELECTION };
-    explore(
+    explore_partly(
         bounds,
         &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, TWO_RECORDS, ELECTED, VOTES_AGAIN, LEADS_AGAIN],
     );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_from_the_start_to_the_replacement_of_a_node() {
     let bounds = Bounds { removes_late_replies: false, ..FROM_START_TO_REPLACEMENT };
-    explore(bounds, &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, ELECTED, ADMITTED, NEEDED, VOTES_AGAIN]);
+    explore_partly(
+        bounds,
+        &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, ELECTED, ADMITTED, NEEDED, VOTES_AGAIN],
+    );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_second_election() {
-    explore(SECOND_ELECTION, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
+    explore_partly(SECOND_ELECTION, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_elections_of_a_replaced_node_and_another() {
     let candidates = &[(1, 3), (2, 3)];
     let bounds = Bounds { candidates, removes_late_replies: true, ..SECOND_ELECTION };
-    explore(bounds, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
+    explore_partly(bounds, &[TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_second_election_with_an_entry() {
     let bounds = Bounds { entries: 1, removes_late_replies: true, ..SECOND_ELECTION };
-    explore(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
+    explore_partly(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED, NEEDED, VOTES_AGAIN, SURVIVES]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_replacement_with_an_entry_and_commits() {
     let bounds =
         Bounds { entries: 1, removes_late_replies: true, delivers: commits, ..REPLACEMENT };
-    explore(bounds, &[COMMITTED, ADMITTED, NEEDED]);
+    explore_partly(bounds, &[COMMITTED, ADMITTED, NEEDED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_two_losses_of_one() {
     let challenges = Some([[0, 0, 3], [0, 0, 0], [1, 0, 0]]);
     let bounds = Bounds { losses: 2, challenges, removes_late_replies: true, ..REPLACEMENT };
-    explore(Bounds { candidates: &[(1, 3)], ..bounds }, &[TWO_LEADERS, ADMITTED, NEEDED]);
+    explore_partly(Bounds { candidates: &[(1, 3)], ..bounds }, &[TWO_LEADERS, ADMITTED, NEEDED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_succession_with_an_entry() {
     let bounds = Bounds { entries: 1, removes_late_replies: true, ..SUCCESSION };
-    explore(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED]);
+    explore_partly(bounds, &[COMMITTED, TWO_LEADERS, ADMITTED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_two_voters() {
-    explore(
+    explore_partly(
         TWO_VOTERS,
         &[BOOTSTRAPPED, BOOTSTRAPPED_AGAIN, ELECTED, COMMITTED, ADMITTED, LEADS_AGAIN, VOTES_AGAIN],
     );

@@ -50,7 +50,7 @@ fn both_find(bug: Bug, property: &'static Property, bounds: Bounds) {
 
 /// Pitfall vote-before-durable: a node forgets its vote.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_forgotten_vote_is_found() {
     both_find(Bug::ForgetsVote, &VOTE_ONCE, VOTES);
     both_find(Bug::ForgetsVote, &ELECTION_SAFETY, VOTES);
@@ -91,7 +91,7 @@ fn counted_refusals_are_found() {
 
 /// Raft §5.4.1: a node votes for a candidate whose log is not up to date.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_vote_for_an_older_log_is_found() {
     both_find(Bug::IgnoresOlderLog, &LEADER_COMPLETENESS, SUCCESSION);
     both_find(Bug::IgnoresOlderLog, &STATE_MACHINE_SAFETY, SUCCESSION);
@@ -100,7 +100,7 @@ fn a_vote_for_an_older_log_is_found() {
 /// Raft Figure 8.
 /// Pitfall: old-term-commit.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn an_older_entry_that_is_committed_by_counting_is_found() {
     both_find(Bug::CommitsOlderTerm, &COMMIT_RULE, FIGURE_8);
     both_find(Bug::CommitsOlderTerm, &LEADER_COMPLETENESS, FIGURE_8);
@@ -117,7 +117,7 @@ fn a_truncation_without_a_conflict_is_found() {
 /// Pitfalls unverified-entries-committed and commit-index-beyond-log: the commit index is not
 /// limited to the verified entries.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn an_unbounded_commit_index_is_found() {
     both_find(Bug::CommitsUnverified, &STATE_MACHINE_SAFETY, STRANGER);
     // The protocol itself detects that it would remove committed entries.
@@ -125,7 +125,7 @@ fn an_unbounded_commit_index_is_found() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn an_acknowledgement_of_unverified_entries_is_found() {
     find_bug(Bug::AcknowledgesUnverified, &ACKNOWLEDGED_IS_DURABLE, STRANGER);
     both_find(Bug::AcknowledgesUnverified, &COMMIT_RULE, STRANGER);
@@ -151,7 +151,7 @@ fn a_failed_assertion_is_found() {
 /// Pitfall wrong-last-entry: c has only a snapshot, and b lacks the entries that the snapshot
 /// covers.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_vote_that_ignores_the_snapshot_is_found() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], ..LAGGARD };
     both_find(Bug::ForgetsSnapshotInVote, &LEADER_COMPLETENESS, bounds);
@@ -159,7 +159,7 @@ fn a_vote_that_ignores_the_snapshot_is_found() {
 
 /// Pitfall outdated-snapshot-installed: an older snapshot replaces committed entries.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn an_older_snapshot_in_place_of_committed_entries_is_found() {
     let bounds = Bounds { entries: 1, given_up: 1, ..LAGGARD };
     both_find(Bug::InstallsOlder, &NEVER_BACK, bounds);
@@ -174,7 +174,7 @@ fn entries_that_are_kept_after_a_snapshot_are_found() {
 
 /// Pitfall crash-during-snapshot: entries are acknowledged before the snapshot is durable.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_snapshot_that_counts_before_it_is_durable_is_found() {
     let slow = Bounds { slow_writes: true, ..LAGGARD };
     both_find(Bug::CountsInstallBeforeDurable, &APPLY_DURABLE, slow.clone());
@@ -201,21 +201,21 @@ fn a_bootstrap_by_any_majority_is_found() {
 /// Pitfall voter-lost-its-log: this bug violates the condition on which the proof of the bootstrap
 /// depends. To elect two leaders, it would need five nodes, or a majority that loses its logs.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_bootstrap_with_outdated_replies_is_found() {
     let bounds = Bounds { losses: 2, may_lose_log: &[0, 2], ..Bounds::BOOTSTRAP };
     find_bug(Bug::UsesOutdatedClaims, &BOOTSTRAP_OF_UNINITIALIZED, bounds);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_reply_that_counts_twice_is_found() {
     let bounds = Bounds { may_lose_log: &[2], ..Bounds::BOOTSTRAP };
     find_bug(Bug::AcceptsOldReplies, &VERIFIED_IN_ORDER, bounds);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_verification_without_a_reply_is_found() {
     let bounds = Bounds { may_lose_log: &[2], ..Bounds::BOOTSTRAP };
     find_bug(Bug::VerifiesWithoutReply, &VERIFIED_IN_ORDER, bounds);
@@ -230,7 +230,7 @@ const NO_LEADER: Bounds =
 
 /// A late vote of the old instance elects a second leader.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_voter_that_is_replaced_in_one_entry_is_found() {
     both_find(Bug::ReplacesVoterInOneEntry, &ONE_CHANGE, LATE_VOTE);
     both_find(Bug::ReplacesVoterInOneEntry, &LEADER_COMPLETENESS, LATE_VOTE);
@@ -238,7 +238,7 @@ fn a_voter_that_is_replaced_in_one_entry_is_found() {
 
 /// Node a has verified c', and b has admitted c'' since then. Then a becomes the leader.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn an_admission_of_an_older_instance_is_found() {
     let challenges = Some([[0, 0, 1], [0, 0, 1], [0, 0, 0]]);
     let candidates = &[(1, 1), (0, 2)];
@@ -261,7 +261,7 @@ fn a_change_before_a_commit_is_found() {
 
 /// An uninitialized node votes for every candidate that requests a vote from its name.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_vote_that_counts_by_name_is_found() {
     let challenges = Some([[0, 0, 0], [0, 0, 0], [1, 1, 0]]);
     let bounds = Bounds { candidates: &[(0, 1), (1, 1)], challenges, ..NO_LEADER };

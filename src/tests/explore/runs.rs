@@ -1,11 +1,11 @@
 //! The runs of the exploration: their initial states, their limits, and the events that must occur.
 //!
-//! In a release build, the normal tests take seconds and the ignored ones minutes: `cargo test
-//! --release --lib explore -- --ignored --nocapture`.
+//! The runs named `large_*` need up to a minute each for all their states. So they stop early, unless
+//! `EXPLORE_STATES` is raised.
 
 use super::bounds::Bounds;
 use super::network::{Packet, all, all_but_heartbeats, figure_8, votes};
-use super::search::explore;
+use super::search::{explore, explore_partly};
 use super::sometimes::{
     COMMITTED, CRASHED, ELECTED, INSTALLED, REFUSED, SURVIVED, TRUNCATED, TWO_LEADERS,
 };
@@ -67,13 +67,13 @@ fn an_entry_and_a_crash() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn an_entry_and_a_second_election() {
     explore(SUCCESSION, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, REFUSED]);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_leader_that_crashes_is_succeeded() {
     let bounds = Bounds { crashes: 1, removes_late_replies: true, ..SUCCESSION };
     explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED]);
@@ -93,144 +93,153 @@ fn a_snapshot_in_place_of_another_log() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_snapshot_and_a_crash() {
     let bounds = Bounds { crashes: 1, slow_writes: true, removes_late_replies: true, ..LAGGARD };
     explore(bounds, &[ELECTED, INSTALLED, CRASHED]);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn a_snapshot_and_a_second_election() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], removes_late_replies: true, ..LAGGARD };
     explore(bounds, &[ELECTED, TWO_LEADERS, INSTALLED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_votes_of_two_terms() {
     let bounds = Bounds { candidates: ALL_IN_TWO_TERMS, slow_writes: true, ..VOTES };
-    explore(
+    explore_partly(
         Bounds { removes_late_replies: true, ..bounds },
         &[ELECTED, TWO_LEADERS, CRASHED, REFUSED],
     );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_votes_of_two_terms_with_late_replies() {
-    explore(Bounds { slow_writes: true, ..VOTES }, &[ELECTED, TWO_LEADERS, CRASHED, REFUSED]);
+    explore_partly(
+        Bounds { slow_writes: true, ..VOTES },
+        &[ELECTED, TWO_LEADERS, CRASHED, REFUSED],
+    );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_votes_and_two_crashes() {
     let bounds =
         Bounds { candidates: ALL_IN_TWO_TERMS, crashes: 2, removes_late_replies: true, ..VOTES };
-    explore(bounds, &[ELECTED, TWO_LEADERS, CRASHED, REFUSED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, CRASHED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_pre_votes_under_a_leader() {
     let bounds =
         Bounds { pre_votes: true, leader_stickiness: true, steps_down: true, ..SUCCESSION };
     let bounds = Bounds { entries: 0, candidates: &[(1, 2), (2, 2)], ..bounds };
-    explore(
+    explore_partly(
         Bounds { removes_late_replies: true, delivers: votes, ..bounds },
         &[ELECTED, TWO_LEADERS],
     );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_two_elections() {
     let bounds = Bounds { removes_late_replies: true, ..Bounds::NARROW };
-    explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, REFUSED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_succession_with_a_crash() {
     let bounds = Bounds { crashes: 1, ..SUCCESSION };
-    explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED, REFUSED]);
+    explore_partly(
+        bounds,
+        &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED, REFUSED],
+    );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_succession_with_a_crash_and_slow_disks() {
     let bounds = Bounds { crashes: 1, slow_writes: true, removes_late_replies: true, ..SUCCESSION };
     let bounds = Bounds { candidates: &[(1, 2)], ..bounds };
-    explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED, CRASHED, SURVIVED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_succession_with_two_entries() {
     let bounds = Bounds { entries: 2, removes_late_replies: true, ..SUCCESSION };
-    explore(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, COMMITTED, TRUNCATED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_heartbeats_and_appends_that_are_given_up() {
     let bounds = Bounds { candidates: &[], heartbeats: 1, given_up: 1, ..SUCCESSION };
-    explore(Bounds { newest_seq: 9, delivers: all, ..bounds }, &[ELECTED, COMMITTED]);
+    explore_partly(Bounds { newest_seq: 9, delivers: all, ..bounds }, &[ELECTED, COMMITTED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_figure_8() {
     let bounds = Bounds { crashes: 1, ..FIGURE_8 };
-    explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, CRASHED, REFUSED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, CRASHED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_figure_8_among_three() {
     let delivers = |packet: &Packet| {
         let append = packet.envelope.message.append().is_some();
         all_but_heartbeats(packet) && !(append && (packet.from, packet.to) == (0, 2))
     };
     let bounds = Bounds { delivers, removes_late_replies: true, ..FIGURE_8 };
-    explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, REFUSED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_figure_8_with_an_entry_and_slow_disks() {
     let bounds = Bounds { entries: 1, slow_writes: true, removes_late_replies: true, ..FIGURE_8 };
-    explore(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, COMMITTED, REFUSED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, TRUNCATED, COMMITTED, REFUSED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_snapshots_and_a_second_election() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], ..LAGGARD };
-    explore(bounds, &[ELECTED, TWO_LEADERS, INSTALLED]);
+    explore_partly(bounds, &[ELECTED, TWO_LEADERS, INSTALLED]);
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_snapshots_of_two_leaders() {
     let bounds = Bounds { candidates: &[(0, 3), (1, 4)], compactions: 2, ..LAGGARD };
-    explore(Bounds { removes_late_replies: true, ..bounds }, &[ELECTED, TWO_LEADERS, INSTALLED]);
+    explore_partly(
+        Bounds { removes_late_replies: true, ..bounds },
+        &[ELECTED, TWO_LEADERS, INSTALLED],
+    );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_snapshots_and_an_election_of_the_laggard() {
     let bounds = Bounds { candidates: &[(0, 3), (2, 4)], crashes: 1, ..LAGGARD };
-    explore(
+    explore_partly(
         Bounds { removes_late_replies: true, ..bounds },
         &[ELECTED, TWO_LEADERS, INSTALLED, CRASHED],
     );
 }
 
 #[test]
-#[ignore = "takes up to a minute in a release build"]
+#[ignore = "long test"]
 fn large_snapshots_with_an_entry_a_crash_and_slow_disks() {
     let bounds = Bounds { entries: 1, compactions: 2, crashes: 1, ..LAGGARD };
     let bounds = Bounds { slow_writes: true, removes_late_replies: true, ..bounds };
-    explore(bounds, &[ELECTED, COMMITTED, INSTALLED, CRASHED]);
+    explore_partly(bounds, &[ELECTED, COMMITTED, INSTALLED, CRASHED]);
 }

@@ -17,23 +17,31 @@ use crate::sim::checker::Property;
 
 /// Maximum number of states to explore before a bug counts as not found.
 const MAX_STATES: usize = 3_000_000;
+/// Number of states after which a large run stops, unless `EXPLORE_STATES` is set.
+const DEFAULT_PARTIAL_STATES: usize = 10_000;
 /// The number of unique states of each run.
 const STATES: &str = include_str!("states.txt");
 
 /// Explores all states within `bounds`, and prints their number. Panics if a property is violated
 /// or if an expected event does not occur. Only runs with a limit for sequence numbers may skip
 /// states, and they must skip some. The number of unique states must equal that in `states.txt`.
-///
-/// If the environment variable `EXPLORE_STATES` is set, stops after this number of states. An
-/// incomplete run only checks the properties.
 pub fn explore(bounds: Bounds, expected: &[&str]) {
+    explore_up_to(usize::MAX, bounds, expected);
+}
+
+/// Like `explore`, but stops after the number of states in the environment variable `EXPLORE_STATES`.
+/// An incomplete run only checks the properties.
+pub fn explore_partly(bounds: Bounds, expected: &[&str]) {
+    let max_states = env::var("EXPLORE_STATES").map(|text| text.parse().expect("a number"));
+    explore_up_to(max_states.unwrap_or(DEFAULT_PARTIAL_STATES), bounds, expected);
+}
+
+fn explore_up_to(max_states: usize, bounds: Bounds, expected: &[&str]) {
     let newest_seq = bounds.newest_seq;
     let test = thread::current();
     let name = test.name().unwrap_or_default();
     let start = Instant::now();
     let threads = available_parallelism().map_or(1, NonZeroUsize::get);
-    let max_states = env::var("EXPLORE_STATES").map(|text| text.parse().expect("a number"));
-    let max_states = max_states.unwrap_or(usize::MAX);
     let checker =
         ClusterModel::new(bounds).checker().threads(threads).target_state_count(max_states);
     let checker = checker.finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();

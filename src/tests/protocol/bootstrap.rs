@@ -11,6 +11,7 @@ use crate::raft::message::RaftMessage;
 use crate::sim::checker::ClusterHistory;
 use crate::types::ids::{ClusterId, Index};
 use crate::types::role::Role;
+use crate::types::test_size::by_size;
 
 /// Starts all nodes and stops when the bootstrap node has written its record. All messages that it
 /// has sent since then are still in transit.
@@ -148,7 +149,7 @@ fn a_missing_link_at_the_first_start_makes_one_cluster() {
 fn a_node_whose_cluster_never_had_a_leader_joins_the_other() {
     for voters in 3..=5 {
         let mut restarts_with_empty_log = 0;
-        let seeds = if cfg!(debug_assertions) { 10 } else { 30 };
+        let seeds = by_size(10, 30);
         for seed in 0..seeds {
             let mut world = without_one_link(voters, seed);
             // Node b waits longer than a before it bootstraps, so this test starts it earlier.

@@ -7,6 +7,7 @@ use crate::sim::SimRng;
 use crate::sim::harness::SECOND;
 use crate::types::membership::ConfChange;
 use crate::types::membership::MemberRole;
+use crate::types::test_size::by_size;
 
 /// Found by a review: the leader counted the joining voter, and then put a membership in force whose
 /// only other voter was dead. The removal has to wait for the promotion.
@@ -135,7 +136,7 @@ fn after_random_changes(seed: u64) -> World {
 
 #[test]
 fn random_changes_never_make_a_dead_voter_necessary() {
-    let seeds = if cfg!(debug_assertions) { 20 } else { 2_000 };
+    let seeds = by_size(20, 2_000);
     for seed in 0..seeds {
         let mut world = after_random_changes(seed);
         world.run_until(20 * SECOND, "a leader, followed by all", World::is_settled);

@@ -25,9 +25,9 @@ use crate::types::membership::ConfChange;
 use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::rng::Rng;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
+use crate::types::test_size::by_size;
 use crate::types::testing::make;
 
-const RUNS: u64 = if cfg!(debug_assertions) { 100 } else { 5_000 };
 const STEPS: usize = 500;
 /// Number of names that the peers use. The first three are the voters at the start.
 const NAMES: u64 = 5;
@@ -338,7 +338,8 @@ fn lying_peers_cause_no_panic() {
     let mut node_ids: Vec<NodeId> = world.nodes.iter().map(|node| node.node_id).collect();
     node_ids.extend([NodeId(1), NodeId(2), NodeId(3)]);
     let mut elected = 0;
-    for seed in 0..RUNS {
+    let runs = by_size(100, 5_000);
+    for seed in 0..runs {
         let mut attack = Attack {
             node: world.protocol((seed % 3) as usize).clone(),
             rng: Rng::new(seed),
@@ -353,5 +354,5 @@ fn lying_peers_cause_no_panic() {
         assert!(std::panic::catch_unwind(run).is_ok(), "seed {seed}");
         elected += u64::from(attack.node.raft().elected_in > world.protocol(0).raft().term());
     }
-    assert!(elected > RUNS / 4, "the node was elected in only {elected} runs");
+    assert!(elected > runs / 4, "the node was elected in only {elected} runs");
 }

@@ -150,7 +150,7 @@ fn messages_between_learners(world: &World) -> usize {
 /// Learners challenge only voters, and other learners only if no voter replies. If a hundred
 /// learners challenged each other, they would do little else.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn learners_challenge_each_other_only_without_voters() {
     let mut world = World::new(Plan::voters(3).learners(20));
     world.sent = Some(Vec::new());

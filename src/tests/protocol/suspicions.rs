@@ -7,6 +7,7 @@ use super::detector::{
 use super::world::{Flight, MS, Plan, World};
 use crate::cluster::wire::message::Message;
 use crate::raft::message::RaftMessage;
+use crate::types::test_size::by_size;
 
 fn suspected_by(world: &World, at: usize) -> Vec<usize> {
     let is_suspected = |member: &usize| suspects(world, at, world.nodes[*member].node_id);
@@ -135,7 +136,7 @@ fn message_loss_is_not_a_failure() {
         let (mut world, leader) = all_up(Plan::voters(3).learners(1).seed(seed));
         let before = liveness_changes(&world, leader).len();
         world.faults.loss_permille = 100;
-        world.run_for(if cfg!(debug_assertions) { 12_000 } else { 120_000 } * MS);
+        world.run_for(by_size(12_000, 120_000) * MS);
         assert_eq!(liveness_changes(&world, leader).len(), before, "seed {seed}");
         assert_eq!(world.leaders(), [leader]);
     }

@@ -69,7 +69,7 @@ fn a_voter_that_writes_its_vote_still_answers() {
 /// Two of three nodes lose their logs. All nodes answer, but no leader can be elected. Another
 /// election timeout would not help, and a restart of node a could destroy the last copy.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn nodes_do_not_blame_the_election_timeout_for_a_lost_majority() {
     for election_timeout_us in [(150 * MS, 300 * MS), (3_000 * MS, 6_000 * MS)] {
         let (mut world, _) = World::bootstrapped(Plan::voters(3).learners(1));

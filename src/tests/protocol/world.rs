@@ -30,6 +30,7 @@ use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
 use crate::types::role::Role;
 use crate::types::snapshot::SnapshotMeta;
+use crate::types::test_size::is_full_size;
 
 /// A write in progress, and the time at which it completes.
 pub struct Pending {
@@ -184,8 +185,8 @@ impl World {
         let mut world = Harness::with_environment(protocols, rng, 1_000 * MS);
         world.nodes = (0..count).map(|node_index| node(node_index, world.new_log())).collect();
         world.faults.set_delay(MS, MS);
-        // Comparing whole logs after every step would take half of the time of a debug build.
-        if !cfg!(debug_assertions) {
+        // Comparing whole logs after every step would take half of the time of a small test.
+        if is_full_size() {
             world.history.thorough_every = 1;
         }
         world

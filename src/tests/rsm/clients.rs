@@ -8,6 +8,7 @@ use super::snapshot::{snapshot, with_hash_machine};
 use super::*;
 use crate::types::command_number::CommandNumber;
 use crate::types::operation::Position;
+use crate::types::test_size::by_size;
 
 /// A command of a remote client, or of a user. All its copies are equal.
 #[derive(Clone, Debug)]
@@ -262,7 +263,7 @@ fn run(limits: &ReplyLimits, actions: &[Action]) -> Node {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 300 } else { 3_000 }))]
+    #![proptest_config(ProptestConfig::with_cases(by_size(300, 3_000)))]
 
     #[test]
     fn commands_are_applied_once_and_in_order(

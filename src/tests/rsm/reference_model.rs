@@ -11,6 +11,7 @@ use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplyLimits, SessionOutcome};
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance};
+use crate::types::test_size::by_size;
 
 use super::{TestEntry, TextMachine, instance, rsm_with, step};
 
@@ -335,7 +336,7 @@ pub(super) fn limits() -> impl Strategy<Value = ReplyLimits> {
 const IDS: [&str; 4] = ["a", "b", "c", "order-17"];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 300 } else { 1_500 }))]
+    #![proptest_config(ProptestConfig::with_cases(by_size(300, 1_500)))]
 
     /// Pitfalls session-expires-by-clock, reused-request-number and request-applied-twice, with
     /// random commands: the replicated state matches the reference model after each entry, and

@@ -16,6 +16,7 @@ use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplicatedState, ReplyLimits, SessionOutcome};
 use crate::threads::callback_guard;
 use crate::types::ids::{Index, NodeInstance, Term};
+use crate::types::test_size::by_size;
 
 use super::reference_model::{ReferenceModel, limits, log};
 use super::{
@@ -398,7 +399,7 @@ fn small_or_any() -> impl Strategy<Value = u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 200 } else { 1_000 }))]
+    #![proptest_config(ProptestConfig::with_cases(by_size(200, 1_000)))]
 
     /// New nodes and nodes with fewer entries that restore a snapshot behave like the node that
     /// created it. The reported outcomes are those of the reference model.

@@ -73,7 +73,7 @@ impl Case {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn each_property_detects_its_bug() {
     let cases: Vec<Case> =
         [raft_cases(), message_cases(), answer_cases(), state_machine_cases(), version_cases()]

@@ -12,8 +12,9 @@ use crate::sim::scenario::{Load, Scenario};
 use crate::sim::trace::Trace;
 use crate::sim::world::{SimWorld, StepResult};
 use crate::sim::{Faults, Simulation};
+use crate::types::test_size::seeds;
 
-use super::seeds::{run_on_all_cores, seeds};
+use super::seeds::run_on_all_cores;
 
 const DIFFERENCES_ARE_FOUND: Property = Property {
     name: "Differences Are Found",

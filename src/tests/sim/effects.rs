@@ -49,7 +49,7 @@ fn with_long_transfers(seed: u64, faults: Faults) -> Simulation {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn unreadable_snapshots_prevent_transfers_and_restores() {
     // A node restores its snapshot shortly after it has started.
     let max_apply = Duration::from_millis(200);
@@ -60,7 +60,7 @@ fn unreadable_snapshots_prevent_transfers_and_restores() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn state_machines_fail_to_save_and_to_restore_their_state() {
     let faults = Faults { snapshot_errors: 6, ..Faults::NONE };
     for text in [
@@ -98,7 +98,7 @@ fn remote_clients_repeat_commands_and_cancel_reads() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn nodes_end_the_sessions_of_remote_clients_with_writes_in_flight() {
     let make = |seed| Simulation::new(seed).remote_clients(2);
     assert_traced(&["with writes in flight", "all faults have ended"], make);
@@ -118,7 +118,7 @@ fn nodes_find_each_other_after_outdated_answers_of_the_name_service() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn late_reports_of_disks_change_the_transfer_of_snapshots() {
     let digest = |seed, is_delayed| {
         let faults = Faults { max_write: Duration::from_millis(5), ..Faults::NONE };

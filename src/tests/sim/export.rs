@@ -49,7 +49,7 @@ struct Outcome {
 /// The new cluster continues with the exported entries. The new cluster and the returning members
 /// do not exchange any entries.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn exported_cluster_ignores_returning_members() {
     let seeds = 20;
     let mut sum = Outcome::default();

@@ -9,6 +9,7 @@ use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::membership::versions::PROTOCOL_VERSION;
 use crate::types::rng::Rng;
+use crate::types::test_size::by_size;
 
 /// Maximum duration of each test. Slower machines test fewer inputs.
 const MAX_DURATION: Duration = Duration::from_secs(10);
@@ -46,11 +47,11 @@ fn mutate(rng: &mut Rng, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Runs a target with `count` inputs, or fewer in a debug build. If it fails, the panic message
+/// Runs a target with `count` inputs, or fewer in a small test. If it fails, the panic message
 /// contains the input.
 fn run_target(count: u64, target: fn(&[u8]), input: impl Fn(&mut Rng) -> Vec<u8>) {
     let started = Instant::now();
-    let count = if cfg!(debug_assertions) { count / 10 } else { count };
+    let count = by_size(count / 10, count);
     for seed in 0..count {
         let bytes = input(&mut Rng::new(seed));
         let outcome = std::panic::catch_unwind(|| target(&bytes));

@@ -10,10 +10,11 @@ use serde_json::Value;
 use crate::engine::EngineConfig;
 use crate::sim::{Faults, SimRng, Simulation};
 use crate::transport::path::DatagramLimits;
+use crate::types::test_size::seeds;
 use crate::types::testing::lowering::{with_all_limits_lowered, with_lowered_limits};
 use crate::{Entry, Fatal, Replicated};
 
-use super::seeds::{run_on_all_cores, seeds};
+use super::seeds::run_on_all_cores;
 
 /// Returns a simulation with or without frequent membership changes. The lowest bit of the seed
 /// already decides whether there are ticks.
@@ -22,14 +23,12 @@ fn either_kind(seed: u64) -> Simulation {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_lowered_limits() {
     run_on_all_cores(seeds(150), |seed| with_lowered_limits(seed, || either_kind(seed).run()));
 }
 
 /// All clients are remote ones, and their windows are small.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_for_remote_clients_with_lowered_limits() {
     run_on_all_cores(seeds(60), |seed| {
         with_lowered_limits(seed, || either_kind(seed).clients(3).remote_clients(3).run())
@@ -77,7 +76,6 @@ fn unusual_config(mut config: EngineConfig, seed: u64, boot_id: u64) -> EngineCo
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_unusual_configs() {
     run_on_all_cores(seeds(100), |seed| {
         either_kind(seed).run_with(|world| world.env.adjust_config = unusual_config)
@@ -86,7 +84,6 @@ fn all_properties_hold_with_unusual_configs() {
 
 /// Round trips take up to 1.6 s until the faults end, and differ between the pairs of nodes.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_distant_nodes() {
     run_on_all_cores(seeds(60), |seed| {
         let mut rng = SimRng::new(seed ^ 0xd157);
@@ -147,7 +144,6 @@ fn with_slow_voters(seed: u64) -> Simulation {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_slow_voters() {
     run_on_all_cores(seeds(60), |seed| with_lowered_limits(seed, || with_slow_voters(seed).run()));
 }
@@ -155,7 +151,6 @@ fn all_properties_hold_with_slow_voters() {
 /// Some code runs only if several limits are low. For example, the appends on a fast path depend on
 /// four of them.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_with_all_limits_lowered() {
     run_on_all_cores(seeds(40), |seed| {
         let simulation = if seed & 4 == 0 { either_kind(seed) } else { with_slow_voters(seed) };

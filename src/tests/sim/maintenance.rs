@@ -32,8 +32,9 @@ use crate::sim::world::{SimWorld, StepResult};
 use crate::sim::{Faults, SimRng, Simulation};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
+use crate::types::test_size::seeds;
 
-use super::seeds::{run_on_all_cores, seeds};
+use super::seeds::run_on_all_cores;
 
 const MAINTENANCE_SUCCEEDS: Property = Property {
     name: "Maintenance Succeeds",
@@ -277,13 +278,11 @@ fn run_seeds(timeouts: Timeouts) {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn maintenance_succeeds_with_the_recommended_timeouts() {
     run_seeds(Timeouts::Recommended);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn maintenance_succeeds_with_the_default_timeouts() {
     run_seeds(Timeouts::Default);
 }

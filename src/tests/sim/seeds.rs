@@ -15,14 +15,8 @@ use crate::sim::trace::Trace;
 use crate::sim::world::SimWorld;
 use crate::sim::{Faults, Report, SimRng, Simulation, Violation};
 use crate::types::ids::Index;
+use crate::types::test_size::{by_size, is_full_size, seeds};
 use crate::{Entry, Fatal, Replicated};
-
-/// Returns the seeds that the environment variables `FIRST` and `SEEDS` select.
-pub(super) fn seeds(default_count: u64) -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse().expect("a number"));
-    let first = number("FIRST").unwrap_or(0);
-    first..first + number("SEEDS").unwrap_or(default_count)
-}
 
 /// Runs the simulations of these seeds on all cores.
 fn run_all(seeds: Range<u64>, make: fn(u64) -> Simulation) -> Vec<Report> {
@@ -75,30 +69,32 @@ fn repeat(mut simulation: Simulation) -> Report {
     simulation.run().unwrap_or_else(|violation| panic!("{violation}"))
 }
 
-/// Number of long runs of each kind.
+/// Number of long runs of each kind in a full test. Fewer runs can lack some events.
 const SEEDS: u64 = 200;
 
 /// All properties hold, the cluster always recovers, and the runs contain enough faults and
 /// requests.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_despite_faults() {
     let began = std::time::Instant::now();
-    let reports = run_all(0..SEEDS, Simulation::new);
+    let reports = run_all(seeds(SEEDS), Simulation::new);
+    let runs = reports.len() as u64;
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     let (steps, faults) = (sum(|r| r.steps), sum(|r| r.faults));
-    println!("{SEEDS} seeds, {steps} steps, {faults} faults in {:?}", began.elapsed());
-    assert_eq!(reports.len() as u64, SEEDS);
-    assert!(faults > 50 * SEEDS, "{faults} faults");
-    assert!(sum(|r| r.answered) > 250 * SEEDS && sum(|r| r.unknown) > 2 * SEEDS);
-    assert!(sum(|r| r.leaders) > 2 * SEEDS, "{} leaders", sum(|r| r.leaders));
+    println!("{runs} seeds, {steps} steps, {faults} faults in {:?}", began.elapsed());
+    if runs < SEEDS {
+        return;
+    }
+    assert!(faults > 50 * runs, "{faults} faults");
+    assert!(sum(|r| r.answered) > 250 * runs && sum(|r| r.unknown) > 2 * runs);
+    assert!(sum(|r| r.leaders) > 2 * runs, "{} leaders", sum(|r| r.leaders));
     assert!(sum(|r| r.torn_snapshots) > 0, "no snapshot file was torn");
 }
 
 /// This seed gave a false alarm. A request to add a former member timed out, and took effect after
 /// the cluster had recovered. The member refused requests until it had received a slow snapshot.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_member_that_is_added_after_the_recovery_may_catch_up() {
     repeat(Simulation::of_members(34_101_481));
 }
@@ -106,7 +102,7 @@ fn a_member_that_is_added_after_the_recovery_may_catch_up() {
 /// This seed gave a false alarm. A member was added just after the last request. The leader's
 /// snapshot was unreadable, and the next one was due after two seconds.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_member_that_is_added_after_the_last_request_may_wait_for_a_snapshot() {
     repeat(Simulation::of_members(65_113_547));
 }
@@ -114,7 +110,7 @@ fn a_member_that_is_added_after_the_last_request_may_wait_for_a_snapshot() {
 /// This seed gave a false alarm. A voter was isolated while a spare was added, and both other
 /// voters then lost their logs. It could find the spare only with a newer config file.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_voter_may_need_the_newest_config_file_to_find_a_new_member() {
     repeat(Simulation::of_members(45_103_999));
 }
@@ -129,7 +125,7 @@ fn a_cluster_may_stop_after_all_copies_of_its_bootstrap_record_are_lost() {
 
 /// Only one of about 200 seeds interrupts a transfer, so this test selects the promising ones.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn some_runs_resume_the_transfer_of_a_snapshot() {
     let has_long_transfers = |Simulation { scenario, .. }: &Simulation| {
         scenario.disks
@@ -145,7 +141,7 @@ fn some_runs_resume_the_transfer_of_a_snapshot() {
 /// Typed state machines receive liveness changes, and their queries return the whole state. The
 /// comparison with a new state machine must include these changes.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn state_machines_may_depend_on_the_liveness_of_members() {
     let make = |seed| {
         Simulation::new(seed)
@@ -181,7 +177,7 @@ fn commands_may_contain_integers_of_128_bits() {
 }
 
 /// Small clusters with few requests, half of them with membership changes. The faults begin with
-/// the first start and soon end, so that debug builds also run dozens of seeds.
+/// the first start and soon end, so that a small test also runs dozens of seeds.
 #[test]
 fn all_properties_hold_in_short_runs() {
     let short = |seed: u64| {
@@ -194,7 +190,7 @@ fn all_properties_hold_in_short_runs() {
         simulation.faults.interval = Duration::from_millis(50);
         simulation
     };
-    let seeds = if cfg!(debug_assertions) { 60 } else { 2_000 };
+    let seeds = by_size(60, 2_000);
     let began = std::time::Instant::now();
     let reports = run_all(1_000..1_000 + seeds, short);
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
@@ -239,7 +235,7 @@ fn interrupt_snapshot(seed: u64) -> Result<(u64, u64), Box<Violation>> {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn interrupted_snapshot_transfers_continue_after_a_crash() {
     let interrupt = |seed| interrupt_snapshot(seed).unwrap_or_else(|error| panic!("{error}"));
     let results: Vec<(u64, u64)> = (0..10).map(interrupt).collect();
@@ -249,7 +245,6 @@ fn interrupted_snapshot_transfers_continue_after_a_crash() {
 
 /// The transfer of a snapshot takes seconds, so the leader often changes in the meantime.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_if_leaders_change_during_transfers() {
     let make = |seed: u64| {
         let new = if seed.is_multiple_of(2) { Simulation::new } else { Simulation::of_members };
@@ -258,29 +253,31 @@ fn all_properties_hold_if_leaders_change_during_transfers() {
         (scenario.constant_bytes, scenario.snapshot_bytes_per_second) = (300_000, Some(300_000));
         simulation
     };
-    let seeds = std::env::var("SEEDS").map_or(60, |text| text.parse().expect("a number"));
-    run_all(0..seeds, make);
+    run_all(seeds(60), make);
 }
 
 /// All properties also hold with membership changes, repeated memory loss and leadership transfers.
 /// Some clusters have two or four voters, and some lose one voter too many. These must continue
 /// correctly or stop and report the reason.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_despite_faults_and_membership_changes() {
     let began = std::time::Instant::now();
-    let reports = run_all(0..SEEDS, Simulation::of_members);
+    let reports = run_all(seeds(SEEDS), Simulation::of_members);
+    let runs = reports.len() as u64;
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     let (steps, changes) = (sum(|r| r.steps), sum(|r| r.changes));
     let stopped = reports.iter().filter(|report| report.stopped).count();
     println!(
-        "{SEEDS} seeds, {steps} steps, {changes} membership changes, {stopped} runs stopped, \
+        "{runs} seeds, {steps} steps, {changes} membership changes, {stopped} runs stopped, \
          in {:?}",
         began.elapsed()
     );
-    assert!(changes > 3 * SEEDS, "{changes} changes");
+    if runs < SEEDS {
+        return;
+    }
+    assert!(changes > 3 * runs, "{changes} changes");
     assert!(stopped > 0, "no cluster stopped");
-    assert!(sum(|r| r.answered) > 100 * SEEDS, "{} answers", sum(|r| r.answered));
+    assert!(sum(|r| r.answered) > 100 * runs, "{} answers", sum(|r| r.answered));
 }
 
 /// Returns the delays and the packet loss of a seed, without any other faults.
@@ -360,20 +357,20 @@ fn with_unstable_membership(seed: u64) -> Simulation {
 
 /// The usual runs mix all kinds of faults, so they rarely repeat the same few many times.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
 fn all_properties_hold_despite_concentrated_faults() {
-    let seeds = std::env::var("SEEDS").map_or(500, |text| text.parse().expect("a number"));
     for make in [with_concentrated_faults, with_unstable_membership] {
-        let faults: u64 = run_all(0..seeds, make).iter().map(|report| report.faults).sum();
-        println!("{seeds} seeds, {faults} faults");
-        assert!(faults > 30 * seeds, "{faults} faults");
+        let reports = run_all(seeds(500), make);
+        let runs = reports.len() as u64;
+        let faults: u64 = reports.iter().map(|report| report.faults).sum();
+        println!("{runs} seeds, {faults} faults");
+        assert!(runs < SEEDS || faults > 30 * runs, "{faults} faults");
     }
 }
 
 /// This seed gave a false alarm. A disk hung while it saved a snapshot, and it continued to hang
 /// after all faults had ended.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn no_disk_hangs_after_the_faults_have_ended() {
     repeat(with_concentrated_faults(108_694));
 }
@@ -381,7 +378,7 @@ fn no_disk_hangs_after_the_faults_have_ended() {
 /// This seed gave a false alarm. A member was added during the last requests, and it needed more
 /// than a second to receive a slow snapshot.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
     repeat(with_unstable_membership(106_855));
 }
@@ -389,7 +386,7 @@ fn a_member_that_is_added_during_the_last_requests_may_catch_up() {
 /// This seed gave a false alarm. A removed node restarted when the faults ended. The leader needed
 /// more than a second to resolve its name, and could not notify it of its removal before.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_removed_node_may_campaign_until_its_name_is_resolved() {
     Simulation::of_members(56_115_904)
         .remote_clients(0)
@@ -400,7 +397,7 @@ fn a_removed_node_may_campaign_until_its_name_is_resolved() {
 /// This seed gave a false alarm. The check of the failure detector stopped a joining member just
 /// before the only voter promoted it. Without a majority, nobody could declare this member down.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_single_voter_needs_the_member_that_it_promotes() {
     Simulation::new(76_005_850)
         .remote_clients(0)
@@ -411,7 +408,7 @@ fn a_single_voter_needs_the_member_that_it_promotes() {
 /// The clock of a node jumped ahead, so its channel dropped three results. The connection stayed open,
 /// and the client kept the room of these calls forever.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_remote_connection_ends_if_its_channel_drops_results() {
     Simulation::of_members(9_000_157).run().unwrap_or_else(|violation| panic!("{violation}"));
 }
@@ -431,17 +428,17 @@ fn nodes_find_each_other_after_repeated_address_changes() {
             .fault_phase(fault_phase)
             .faults(faults.clone())
     };
-    let seeds = if cfg!(debug_assertions) { 1 } else { 4 };
+    let seeds = by_size(1, 4);
     for seed in 0..seeds {
         let report = make(seed).run().unwrap_or_else(|violation| panic!("{violation}"));
         assert!(report.faults > 0 && report.committed > 5, "{report:?}");
     }
 }
 
-/// Returns the simulation of a seed. In debug builds, the faults end early.
+/// Returns the simulation of a seed. In a small test, the faults end early.
 fn affordable(seed: u64) -> Simulation {
     let simulation = Simulation::new(seed);
-    if cfg!(debug_assertions) { simulation.fault_phase(Duration::from_secs(4)) } else { simulation }
+    if is_full_size() { simulation } else { simulation.fault_phase(Duration::from_secs(4)) }
 }
 
 fn traced(seed: u64) -> (Report, Vec<String>) {
@@ -457,9 +454,9 @@ fn traced(seed: u64) -> (Report, Vec<String>) {
 /// (`examples/tests/simulate.rs` compares two processes.)
 #[test]
 fn seed_determines_the_whole_run() {
-    let seeds: &[u64] = if cfg!(debug_assertions) { &[11] } else { &[3, 11, 12] };
+    let seeds = by_size(vec![11], vec![3, 11, 12]);
     let mut digests = BTreeSet::new();
-    for &seed in seeds {
+    for &seed in &seeds {
         let (first, lines) = traced(seed);
         let (second, again) = traced(seed);
         assert_eq!(lines.len(), again.len());
@@ -478,7 +475,7 @@ fn seed_determines_the_whole_run() {
 
 /// Without faults, clusters of one to five voters answer every request.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn every_request_is_answered_without_faults() {
     for voters in [1, 2, 3, 5] {
         let mut simulation = Simulation::new(1).voters(voters).learners(1).faults(Faults::NONE);
@@ -507,7 +504,7 @@ fn rejects_ten_voters() {
 
 /// 50 learners follow three voters despite faults.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn large_cluster_with_fifty_learners() {
     let faults =
         Faults { loss_permille: 100, isolations: 3, crashes: 3, link_repairs: 3, ..Faults::NONE };

@@ -5,6 +5,7 @@
 use crate::sim::sim_fs::FileOperation;
 use crate::storage::format::FRAME_ALIGNMENT;
 use crate::storage::segment::written_len;
+use crate::types::test_size::by_size;
 
 use super::*;
 
@@ -214,7 +215,7 @@ fn crash_everywhere(seed: u64, images: u64) {
 #[test]
 fn acknowledged_records_survive_a_crash_at_any_operation() {
     std::thread::scope(|scope| {
-        let (seeds, images) = if cfg!(debug_assertions) { (2, 1) } else { (6, 8) };
+        let (seeds, images) = by_size((2, 1), (6, 8));
         for seed in 0..seeds {
             scope.spawn(move || crash_everywhere(seed, images));
         }

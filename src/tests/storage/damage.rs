@@ -6,6 +6,7 @@ use crate::storage::format::{Checkpoint, Manifest, Salt, decode_mark, mark_posit
 use crate::storage::record::{EntriesChange, WalRecord};
 use crate::storage::replay::ReplayedState;
 use crate::storage::segment::written_len;
+use crate::types::test_size::by_size;
 
 use super::*;
 
@@ -72,10 +73,10 @@ fn file_names(files: &SimFiles) -> Vec<String> {
     segments.chain(listing.snapshots.clone()).chain(["node".to_string()]).collect()
 }
 
-/// Returns the positions to test: all that were written to, and about 1 % of the others. In debug
-/// builds, only every 31st of them.
+/// Returns the positions to test: all that were written to, and about 1 % of the others. In a small
+/// test, only every 31st of them.
 fn tested_positions(bytes: &[u8]) -> Vec<usize> {
-    let step = if cfg!(debug_assertions) { 31 } else { 1 };
+    let step = by_size(31, 1);
     positions(bytes).into_iter().step_by(step).collect()
 }
 
@@ -117,7 +118,7 @@ fn damage_each_byte(positions: fn(&[u8]) -> Vec<usize>, values: impl Fn(u8) -> V
 
 /// Pitfall silent-log-damage: each bit that was written to a small log is flipped, one at a time.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn every_flipped_bit_is_harmless_or_reported() {
     damage_each_byte(positions, |byte| (0..8).map(|bit| byte ^ (1 << bit)).collect());
 }
@@ -131,7 +132,7 @@ fn every_lost_byte_is_harmless_or_reported() {
 /// Pitfall silent-log-damage: each file is truncated at every length. It may also be padded with
 /// zeros afterwards, as a repair may do.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+#[ignore = "long test"]
 fn every_truncation_is_harmless_or_reported() {
     let (files, model) = log_of_300();
     for name in file_names(&files) {
@@ -153,9 +154,7 @@ fn every_lost_range_is_harmless_or_reported() {
     for name in file_names(&files) {
         let content = files.content(&name).unwrap();
         let end = written_len(&content);
-        let lengths: &[usize] =
-            if cfg!(debug_assertions) { &[512, 4096] } else { &[16, 512, 4096] };
-        for &len in lengths {
+        for len in by_size(vec![512, 4096], vec![16, 512, 4096]) {
             let starts: Vec<usize> = (0..end).step_by(len).collect();
             for_each_position(&files, &starts, |files, start| {
                 for lost in [0, 0xff] {

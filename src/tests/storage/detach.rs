@@ -18,6 +18,7 @@ use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::ClusterVersions;
 use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::rng::Rng;
+use crate::types::test_size::by_size;
 use crate::types::testing::make;
 use crate::types::testing::state_bytes;
 
@@ -231,7 +232,7 @@ fn the_ids_of_an_export_are_replaced_once_despite_a_crash() {
     let export = SimFiles::new();
     write_export(export.clone(), "copy", small_state()).expect("written");
     // Each seed keeps other changes that were not synced.
-    let seeds_per_operation = if cfg!(debug_assertions) { 1 } else { 8 };
+    let seeds_per_operation = by_size(1, 8);
     for seed in 0.. {
         let operation = seed / seeds_per_operation;
         let (files, mut rng) = (export.copy(), Rng::new(seed));
@@ -343,7 +344,7 @@ fn an_interrupted_start_continues_if_the_export_is_copied_again() {
 
 /// The process is killed during the first start, and the power fails early in the second one.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn an_export_survives_two_interrupted_starts() {
     let mut rng = Rng::new(1);
     for killed in killed_starts().1 {

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 
 use crate::sim::sim_fs::FileOperation;
 use crate::storage::format::Origin;
+use crate::types::test_size::by_size;
 
 use super::crashes::{PossibleStates, check_recovery, run};
 use super::*;
@@ -263,7 +264,7 @@ fn a_shortage_at_any_operation_loses_nothing() {
 /// when unused space is freed.
 #[test]
 fn the_log_recovers_from_an_error_in_any_operation() {
-    let step = if cfg!(debug_assertions) { 5 } else { 1 };
+    let step = by_size(5, 1);
     for operation in (0..operation_count()).step_by(step) {
         run_with_error(operation, ErrorKind::StorageFull, false);
         run_with_error(operation, ErrorKind::Other, false);

@@ -11,6 +11,7 @@ use crate::storage::os_fs::OsFiles;
 use crate::storage::segment::written_len;
 use crate::storage::testing::{TempDir, describe_files};
 use crate::types::snapshot_data::ReadAt;
+use crate::types::test_size::by_size;
 
 use super::*;
 
@@ -131,7 +132,7 @@ fn damaged_files_are_described() {
     for name in ["node", "log-1", "snapshot-2-3"] {
         let content = whole.content(name).unwrap();
         let used = (0..content.len()).filter(|position| content[*position] != 0);
-        for position in used.step_by(if cfg!(debug_assertions) { 5 } else { 1 }) {
+        for position in used.step_by(by_size(5, 1)) {
             let files = whole.copy();
             files.damage(name, |bytes| bytes[position] ^= 0x55);
             let text = describe(&files);

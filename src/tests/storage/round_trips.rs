@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::types::test_size::by_size;
 
 /// Writes the records one by one and syncs each of them.
 fn write(wal: &mut Wal<SimFiles>, records: &[WriteBatch]) -> DiskImage {
@@ -198,7 +199,7 @@ fn wal_operation() -> impl Strategy<Value = WalOperation> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(if cfg!(debug_assertions) { 100 } else { 300 }))]
+    #![proptest_config(ProptestConfig::with_cases(by_size(100, 300)))]
 
     /// Random records and operations, compared with the reference model.
     #[test]

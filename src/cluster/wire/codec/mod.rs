@@ -600,6 +600,7 @@ mod tests {
     use crate::types::ids::{NodeId, Term};
     use crate::types::log_entry::{LogEntry, Payload};
     use crate::types::membership::{MAX_MEMBERS, Member, MemberRole};
+    use crate::types::test_size::by_size;
     use crate::types::testing::entry_len;
 
     fn encoded(message: &Message) -> Vec<u8> {
@@ -623,10 +624,8 @@ mod tests {
         LogEntry { term: Term(term), payload: Payload::Client(Bytes::from_static(bytes)) }
     }
 
-    const CASES: u32 = if cfg!(debug_assertions) { 400 } else { 4_000 };
-
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(CASES))]
+        #![proptest_config(ProptestConfig::with_cases(by_size(400, 4_000)))]
 
         /// The fuzz target `decoder` verifies that there is only one encoding of each message.
         #[test]

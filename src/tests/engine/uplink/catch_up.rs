@@ -14,7 +14,7 @@ impl Load {
 /// Found by the benchmark: one follower got less than the other, and kept needing snapshots.
 /// Pitfall: follower-stays-behind.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn no_follower_falls_behind_while_the_uplink_is_full() {
     for (size, loss_percent) in [(3, 0), (3, 1), (5, 1)] {
         let mut load = Load::on_slow_links(size, 100, 1);
@@ -38,7 +38,7 @@ fn a_follower_catches_up_when_the_uplink_has_room() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_follower_with_a_slow_link_does_not_slow_down_the_commits() {
     for (round_trip_ms, loss_percent) in [(1, 0), (20, 1), (60, 0)] {
         let commits = [50, 5].map(|megabits| {

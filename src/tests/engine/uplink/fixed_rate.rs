@@ -69,7 +69,7 @@ impl SlowFollower {
 /// Found by a review. The leader repeated probes and appends that still waited in the transport,
 /// each time with other entries. The copies filled the link, so the follower fell further behind.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_follower_catches_up_after_an_interruption() {
     let lags_ms =
         [(1, 1), (1, 100), (2, 1), (2, 20), (5, 1), (5, 20)].map(|(megabits, round_trip_ms)| {
@@ -85,7 +85,7 @@ fn a_follower_catches_up_after_an_interruption() {
 
 /// Found by a review: the slow voter got one heartbeat for each read that the fast one confirmed.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn reads_do_not_displace_the_entries_of_a_slow_voter() {
     let lags_ms = [(1, 1), (2, 1), (2, 20)].map(|(megabits, round_trip_ms)| {
         let mut cluster = SlowFollower::new(megabits, round_trip_ms, 60);
@@ -100,7 +100,7 @@ fn reads_do_not_displace_the_entries_of_a_slow_voter() {
 
 /// Lost commands were repeated outside of the congestion window, and caused further losses.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn forwarded_commands_do_not_flood_a_slow_link() {
     let cases = [(1, 1, 60), (2, 20, 60), (5, 1, 60), (5, 20, 60), (10, 100, 30)];
     let delays_ms = cases.map(|(megabits, round_trip_ms, percent)| {

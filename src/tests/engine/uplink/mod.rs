@@ -235,7 +235,7 @@ impl Load {
 
 /// The longer round trip looks like a queue until the shortest one expires.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn the_window_grows_on_a_route_that_is_much_longer() {
     let mut load = Load::new(2);
     load.set_routes(10, 0);
@@ -248,7 +248,7 @@ fn the_window_grows_on_a_route_that_is_much_longer() {
 
 /// If the queue counted as a part of the route, it would grow with each new `min_rtt`.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn the_queue_that_eight_followers_share_does_not_grow() {
     for (loss_percent, max_wait_ms, max_peak_ms) in [(0, 1_100, 1_100), (1, 320, 500)] {
         let mut load = Load::new(9);
@@ -279,7 +279,7 @@ fn a_busy_leader_keeps_its_role_behind_a_long_queue() {
 /// A full queue dropped the heartbeats to all followers, and the appends took too long to replace
 /// them. Pitfall: queue-drops-heartbeats.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_busy_leader_keeps_its_role_behind_a_queue_that_overflows() {
     let has_election = |&(megabits, round_trip_ms, queue_ms): &(u64, u64, u64)| {
         let mut load = Load::behind_queue(megabits, round_trip_ms, queue_ms);
@@ -367,7 +367,7 @@ fn a_queue_empties_although_it_delays_the_replies_of_many_learners() {
 /// Found by a review: the node got no more of the uplink than the other follower, so it never caught
 /// up and remained a learner. The next failure then stopped the cluster forever.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_cluster_survives_the_loss_of_two_logs_in_a_row_although_the_uplink_is_full() {
     let mut load = Load::on_slow_links(3, 20, 1);
     load.wait(SECOND);

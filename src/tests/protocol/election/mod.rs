@@ -13,6 +13,7 @@ use crate::raft::message::{
 };
 use crate::types::ids::{Index, Term, Time};
 use crate::types::role::Role;
+use crate::types::test_size::by_size;
 
 fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
     World::with_logs(Plan::voters(logs.len()), logs, term)
@@ -279,7 +280,7 @@ fn a_candidate_that_cannot_win_does_not_delay_others() {
 #[test]
 fn elections_end_soon() {
     let mut took = Vec::new();
-    let elections = if cfg!(debug_assertions) { 100 } else { 1_000 };
+    let elections = by_size(100, 1_000);
     for seed in 0..elections {
         let mut world =
             World::with_logs(Plan::voters(5).seed(seed), &[&[1], &[1], &[1], &[1], &[1]], 1);
@@ -301,7 +302,7 @@ fn elections_end_soon() {
 /// stable leader.
 #[test]
 fn a_chain_of_five_has_a_stable_leader() {
-    let seeds = if cfg!(debug_assertions) { 5 } else { 30 };
+    let seeds = by_size(5, 30);
     for seed in 0..seeds {
         let (mut world, _) = World::bootstrapped(Plan::voters(5).seed(seed));
         for a in 0..5usize {
@@ -464,8 +465,7 @@ fn repeated_messages_of_a_crashed_leader_do_not_prevent_an_election() {
     let mut world = World::new(Plan::voters(3));
     world.start_nodes(0..3);
     let mut messages = Vec::new();
-    // Each repetition takes long in a debug build.
-    let interval = if cfg!(debug_assertions) { 5 } else { 1 };
+    let interval = by_size(5, 1);
     for _ in 0..1_000 / interval {
         world.run_for(interval * MS);
         messages.extend(world.events.values().cloned());

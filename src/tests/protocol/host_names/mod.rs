@@ -212,7 +212,7 @@ fn followers_can_elect_a_leader_after_a_wrong_answer() {
 
 /// Only the host names of nodes that do not answer are resolved again.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn a_healthy_cluster_resolves_no_names() {
     let mut world = settled(Plan::voters(3).learners(4));
     world.run_for(10_000 * MS);

@@ -176,7 +176,7 @@ fn check_with_limit(work: u64, history: &[CellCall]) -> CheckResult {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn accepts_correct_histories_and_rejects_incorrect_ones() {
     let corruptions: [(&str, Corruption); 4] = [
         ("stale", make_read_stale),
@@ -203,7 +203,7 @@ fn accepts_correct_histories_and_rejects_incorrect_ones() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes long in a debug build")]
+#[ignore = "long test"]
 fn accepts_correct_histories_of_other_workloads() {
     let loads = [
         ("only reads", HistoryParams { writes: 0, swaps: 0, ..DENSE }),

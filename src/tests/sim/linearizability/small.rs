@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::*;
+use crate::types::test_size::by_size;
 
 /// A cell that executes operations. The model of the checker only decides whether a given answer
 /// fits.
@@ -262,7 +263,7 @@ fn agrees_with_brute_force_on_small_histories() {
         assert_all_checkers(history, is_linearizable);
         is_linearizable
     }
-    let histories = if cfg!(debug_assertions) { 1_500 } else { 6_000 };
+    let histories = by_size(1_500, 6_000);
     compare_checkers(1, 2 * histories, 6, 0..=2, verify);
     // Most of the answers are random.
     compare_checkers(4, histories, 6, 6..=6, verify);
