@@ -145,6 +145,10 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         vec![&self.main, self.extension()]
     }
 
+    fn on_new_cluster(&mut self, token: Internal) {
+        self.active_parts().for_each(|part| part.on_new_cluster(token));
+    }
+
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         self.active_parts().for_each(|part| part.on_liveness_change(member, liveness));
     }

@@ -179,6 +179,10 @@ pub trait StateMachine: Any + Send {
         Vec::new()
     }
 
+    /// Called at the first entry of a cluster whose log has none of the old formats.
+    #[doc(hidden)]
+    fn on_new_cluster(&mut self, _: sealed::Internal) {}
+
     /// Called when a member goes up or down
     /// ([`MemberStatus::liveness`](crate::MemberStatus::liveness)). Does nothing by default.
     ///

@@ -1,9 +1,27 @@
-//! The rules for the entries of old logs. A node no longer writes such entries, but a replay must
-//! have the same result as the release that has first applied them.
+//! The rules for old logs and snapshots. A node no longer writes them, but a replay must have the same
+//! result as the release that has first applied the entries.
 //!
 //! Each `feature_level` is that of the cluster at the entry.
 
+use crate::types::membership::Membership;
 use crate::types::operation::Command;
+
+/// The oldest version of the replicated state that a node reads (`snapshot`).
+pub(super) const OLDEST_STATE_VERSION: u8 = 7;
+
+/// Returns whether a state of this version has the index at which it has diverged.
+pub(super) fn stores_divergence(version: u8) -> bool {
+    version >= 8
+}
+
+/// Returns whether a state has the table of clients, if its version has no flag for this.
+pub(super) fn implied_clients_flag(version: u8) -> Option<bool> {
+    match version {
+        7 | 8 => Some(false),
+        9 => Some(true),
+        _ => None,
+    }
+}
 
 /// Returns whether the generated ids of remote clients are kept in `Clients`. Otherwise they are kept
 /// in `RequestIds`, like the ids of users.
@@ -39,6 +57,12 @@ pub(crate) fn decodes_fingerprints(feature_level: u32) -> bool {
 /// digest is exact. Otherwise this node reports only hashes of bytes.
 pub(super) fn has_current_digests(feature_level: u32) -> bool {
     feature_level >= 5
+}
+
+/// Returns whether a log with this bootstrap record applies all commands by the current rules. Otherwise
+/// the initial state of `Shared` keeps the old rules, and its old format records this.
+pub(super) fn starts_without_old_formats(record: &Membership) -> bool {
+    record.versions.features >= 5 && record.created_us != 0
 }
 
 /// Returns whether a command is applied even after a later one of its session, as at level 1.

@@ -262,6 +262,13 @@ impl MachineHost {
         }
     }
 
+    /// No code of the user runs, so this starts no batch.
+    pub(super) fn on_new_cluster(&mut self) {
+        if let Some(machine) = &mut self.machine {
+            machine.on_new_cluster(Internal(()));
+        }
+    }
+
     pub(super) fn set_token_base(&mut self, base: u64) {
         self.token_base = base;
     }

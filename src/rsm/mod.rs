@@ -68,7 +68,7 @@
 //! - `machine_digest` hashes the state machine, and `comparison` compares the digests of the nodes.
 //! - `watches` keeps the queries that wait for a change, and shares their answers. `tick_requests`
 //!   keeps the time that the state machine waits for.
-//! - `legacy` has the rules for the entries of old logs.
+//! - `legacy` has the rules for old logs and snapshots.
 
 mod agreed;
 mod clients;
@@ -283,6 +283,9 @@ impl ReplicatedState {
             InternalEntry::Members(members) => {
                 self.state.program_version = members.versions.program;
                 self.set_members(members);
+                if index == Index(1) && legacy::starts_without_old_formats(members) {
+                    self.machine.on_new_cluster();
+                }
             }
             InternalEntry::Tick(time_us) => {
                 self.state.time_us = self.state.time_us.max(*time_us);

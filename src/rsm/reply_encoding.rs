@@ -25,7 +25,7 @@ pub(super) fn take_slot(
     reader: &mut Reader<'_>,
 ) -> Result<Option<CachedReply>, CorruptSnapshot> {
     let Some(reply) = read_reply(reader)? else { return Ok(None) };
-    let is_refusal = reply.value == ValueRef::ID_IN_USE && state.ids.has_fingerprints;
+    let is_refusal = reply.value == ValueRef::ID_IN_USE;
     let value = if is_refusal { ValueRef::NULL } else { reply.value };
     claim_reply(state, CachedReply { value, ..reply }).map(|_| Some(reply))
 }

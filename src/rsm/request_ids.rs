@@ -39,8 +39,6 @@ pub(super) struct RequestIds {
     pub(super) records: RecordQueue,
     /// The number of the first id in `records`. All ids are numbered consecutively in log order.
     pub(super) first: u64,
-    /// Whether an id was ever stored with a fingerprint.
-    pub(super) has_fingerprints: bool,
     /// Two generations of hashes with the positions of their ids, the newer one first. Single ids
     /// are never removed, which would take a cache miss each. The older generation is cleared when
     /// the newer one has all remembered ids. Never iterated, because the order differs between nodes.
@@ -64,7 +62,6 @@ impl RequestIds {
             max_ids,
             records: RecordQueue::default(),
             first: 0,
-            has_fingerprints: false,
             tables: Default::default(),
             hasher: RandomState::new(),
         }
@@ -97,11 +94,6 @@ impl RequestIds {
 
     fn spare_ids(&self) -> usize {
         self.max_ids.div_ceil(2)
-    }
-
-    /// Returns whether the table uses its spare room.
-    pub fn uses_spare_room(&self) -> bool {
-        self.records.len() > self.max_ids
     }
 
     /// Returns whether an id may have been forgotten that was among the newest `max_ids` at the
@@ -145,7 +137,6 @@ impl RequestIds {
             self.tables.swap(0, 1);
             self.tables[0].clear();
         }
-        self.has_fingerprints |= fingerprint.is_some();
         let position = self.records.push(MAX_RECORD_BYTES, |out| {
             out.extend(fingerprint.is_some().then_some(FINGERPRINT_MARK));
             put_bytes(id.as_bytes(), out);
@@ -162,17 +153,16 @@ impl RequestIds {
         self.records.to_pieces()
     }
 
-    /// Decodes the ids. The values of `state` and `has_fingerprints` must have been decoded before.
+    /// Decodes the ids. The values of `state` must have been decoded before.
     pub fn decode(
         reader: &mut Reader<'_>,
         state: &mut AgreedState,
         max_ids: usize,
-        may_use_spare_room: bool,
     ) -> Result<RequestIds, CorruptSnapshot> {
         let now = state.client_entries;
         let mut ids = RequestIds::new(max_ids);
-        (ids.first, ids.has_fingerprints) = (reader.varint()?, state.ids.has_fingerprints);
-        let count = reader.count(max_ids + if may_use_spare_room { ids.spare_ids() } else { 0 })?;
+        ids.first = reader.varint()?;
+        let count = reader.count(max_ids + ids.spare_ids())?;
         // A client entry carries at most one id.
         ensure(ids.first <= now.saturating_sub(count as u64), || {
             format!("{count} ids from number {} on, but only {now} client entries", ids.first)
@@ -181,7 +171,7 @@ impl RequestIds {
         for _ in 0..count {
             // The mark looks like an empty id.
             let first = reader.text()?;
-            let is_marked = first.is_empty() && ids.has_fingerprints;
+            let is_marked = first.is_empty();
             let id = if is_marked { reader.text()? } else { first };
             let reply = take_reply(state, reader)?.ok_or(DecodeError::Malformed)?;
             let fingerprint = is_marked.then(|| Fingerprint::decode(reader)).transpose()?;

@@ -7,12 +7,10 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version  10 if an id has had a fingerprint. Otherwise, 9 if the table of clients was used.
-//!              Otherwise, 8 if the state has diverged or the ids use their spare room.
-//!              Otherwise, 7
+//!   1 version  10. `legacy` lists the fields that the versions 7 to 9 lack
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n number of the last one that was skipped (0: none)
-//!   from version 8 on: n index of the comparison in which the state has diverged (0: none)
+//!   n index of the comparison in which the state has diverged (0: none)
 //!   newest     n index (0: no command yet, and no further fields), n term, n program version,
 //!              n length (0: no id), id, n length, value
 //!   values     n number of the first, n count of numbers, then the values and gaps in order:
@@ -21,19 +19,19 @@
 //!   sessions   n count, then each session ordered by id:
 //!              n id, 8 node_id, 8 boot_id, n last client entry that used it, n floor,
 //!              n slots, then for each slot from the floor on: 0 if it is free, or a reply
-//!   clients    in version 10: 1 whether they follow. In version 9, they always follow:
+//!   clients    1 whether they follow:
 //!              n first entry that used the table, n last entry of all
 //!              forgotten clients (0: none), n count, then each client ordered by id:
 //!              8 id, n last sequence number, n its entry, n count of replies,
 //!              then for each one in order: n sequence number, reply
 //!   ids        n number of the first, n count, then each id in log order:
-//!              n length, id, reply. In version 10 also: 0, n length, id, reply, `fingerprint`
+//!              n length, id, reply. Or with a fingerprint: 0, n length, id, reply, `fingerprint`
 //!   1 machine  1 if the node has a state machine. Its state is stored separately
 //!
 //!   reply      n index (never 0), n term, n value
 //!   value      0  Null
 //!              1  not kept
-//!              2^64 - 1  only in a session of version 10: refused, this entry has the id
+//!              2^64 - 1  only in a session: refused, this entry has the id
 //!              otherwise its number plus 1. Values below the first were dropped
 //!                 to stay within the size limit
 //! ```
@@ -63,15 +61,9 @@ use super::corrupt_snapshot::{CorruptSnapshot, ensure};
 use super::request_ids::RequestIds;
 use super::sessions::Sessions;
 use super::value_cache::ValueCache;
-use super::{AgreedState, ReplyLimits};
+use super::{AgreedState, ReplyLimits, legacy};
 
 const VERSION: u8 = 10;
-/// The version of a state whose ids have had no fingerprints.
-const VERSION_WITHOUT_FINGERPRINTS: u8 = 9;
-/// The version of a state that also has not used the table of clients.
-const VERSION_WITHOUT_CLIENTS: u8 = 8;
-/// The version of a state that also has not diverged, and whose ids use no spare room.
-const PLAIN_VERSION: u8 = 7;
 
 /// Higher than the index of any real log. Calculations with smaller numbers cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;
@@ -96,19 +88,6 @@ fn size_bytes(state: &AgreedState) -> usize {
     128 + newest + state.values.size_bytes() + tables
 }
 
-/// Returns the oldest version that can contain this state. The previous release refuses a higher one.
-fn version_of(state: &AgreedState) -> u8 {
-    if state.ids.has_fingerprints {
-        VERSION
-    } else if state.clients.is_used() {
-        VERSION_WITHOUT_FINGERPRINTS
-    } else if state.faults.diverged_at.is_some() || state.ids.uses_spare_room() {
-        VERSION_WITHOUT_CLIENTS
-    } else {
-        PLAIN_VERSION
-    }
-}
-
 /// Encodes the replicated state. The pieces with the ids are shared with it.
 pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
     let mut head = Vec::with_capacity(size_bytes(state));
@@ -126,18 +105,24 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
         clients,
         values,
     } = state;
-    let version = version_of(state);
-    out.push(version);
-    let diverged_at = (version != PLAIN_VERSION).then(|| faults.diverged_at.unwrap_or_default().0);
-    let (program_version, skipped_until) = (u64::from(*program_version), faults.skipped_until);
-    let numbers = [applied.0, term.0, program_version, *time_us, *client_entries, skipped_until];
-    for number in numbers.into_iter().chain(diverged_at) {
+    out.push(VERSION);
+    let program_version = u64::from(*program_version);
+    let diverged_at = faults.diverged_at.unwrap_or_default();
+    for number in [
+        applied.0,
+        term.0,
+        program_version,
+        *time_us,
+        *client_entries,
+        faults.skipped_until,
+        diverged_at.0,
+    ] {
         put_varint(out, number);
     }
     put_newest(newest.as_ref(), out);
     values.encode(out);
     sessions.encode(out);
-    out.extend((version == VERSION).then_some(u8::from(clients.is_used())));
+    out.push(u8::from(clients.is_used()));
     clients.encode(out);
     let mut pieces = ids.encode(out);
     pieces.insert(0, head.into());
@@ -150,19 +135,17 @@ pub(super) fn take_state(
     limits: &ReplyLimits,
 ) -> Result<AgreedState, CorruptSnapshot> {
     let version = reader.u8()?;
-    if !(PLAIN_VERSION..=VERSION).contains(&version) {
+    if !(legacy::OLDEST_STATE_VERSION..=VERSION).contains(&version) {
         return Err(DecodeError::Version.into());
     }
-    let is_plain = version == PLAIN_VERSION;
     let mut state = AgreedState::new(limits);
-    state.ids.has_fingerprints = version == VERSION;
     state.applied = Index(reader.varint()?);
     state.term = Term(reader.varint()?);
     state.program_version = take_program_version(reader)?;
     state.time_us = reader.varint()?;
     state.client_entries = reader.varint()?;
     state.faults.skipped_until = reader.varint()?;
-    if !is_plain {
+    if legacy::stores_divergence(version) {
         state.faults.diverged_at = Some(Index(reader.varint()?)).filter(|index| index.0 > 0);
     }
     let AgreedState { applied, term, client_entries, faults, .. } = state;
@@ -180,10 +163,14 @@ pub(super) fn take_state(
     // All replies refer to values, so the values come first.
     state.values = ValueCache::decode(reader, client_entries, limits.max_kept_bytes)?;
     state.sessions = Sessions::decode(reader, &mut state, limits)?;
-    if version == VERSION_WITHOUT_FINGERPRINTS || version == VERSION && reader.flag()? {
+    let has_clients = match legacy::implied_clients_flag(version) {
+        Some(flag) => flag,
+        None => reader.flag()?,
+    };
+    if has_clients {
         state.clients = Clients::decode(reader, &mut state, limits)?;
     }
-    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids, !is_plain)?;
+    state.ids = RequestIds::decode(reader, &mut state, limits.max_ids)?;
     state.values.check_holders()?;
     Ok(state)
 }

@@ -133,7 +133,7 @@ impl RequestIds {
         let records = (0..).map_while(|n| self.records.nth(n)).map(read_record);
         let ids =
             Vec::from_iter(records.map(|it| (str::from_utf8(it.id), it.reply, it.fingerprint())));
-        format!("{} {} {ids:?}", self.first, self.has_fingerprints)
+        format!("{} {ids:?}", self.first)
     }
 }
 

@@ -545,6 +545,9 @@ impl StateMachine for RecordingStateMachine {
         Vec::new()
     }
 
+    /// The checker replays only the recorded calls, so the state machine must receive no others.
+    fn on_new_cluster(&mut self, _: Internal) {}
+
     /// Covers the same data as the snapshot.
     fn digest(&self) -> Option<u64> {
         let salt = self.digest_salt.as_ref()?.load(Ordering::Relaxed);

@@ -184,3 +184,23 @@ fn the_first_command_of_a_remote_client_has_format_3() {
     let has_format = |it| files.contains(&HEXLOWER.encode(format!("shared\":[{it}").as_bytes()));
     assert_eq!([1, 2, 3].map(has_format), [false, false, true]);
 }
+
+/// `kontiki serve` runs the same state machine.
+#[test]
+fn a_new_cluster_saves_its_first_snapshot_in_the_newest_formats() {
+    let folder = TempDir::new();
+    let config = config(&folder, json!({}));
+    let events = config.events();
+    let _node = start(&config);
+    until("the first snapshot", || {
+        events.try_iter().any(|event| matches!(event, Event::Snapshot { .. }))
+    });
+    let files = fs::read_dir(folder.path().join("node0")).unwrap().map(Result::unwrap);
+    let mut snapshots = files.filter(|it| it.file_name().to_string_lossy().starts_with("snapshot"));
+    let snapshot = fs::read(snapshots.next().expect("a snapshot").path()).unwrap();
+    let contains = |part: &[u8]| snapshot.windows(part.len()).any(|it| it == part);
+    // Version 10 of the replicated state after entry 1. The state of `Shared` follows its last byte.
+    let has_state_version = contains(&[10, 1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
+    let has_shared_format = contains(b"\x01[3]");
+    assert_eq!([has_state_version, has_shared_format], [true, true], "{}", snapshot.escape_ascii());
+}

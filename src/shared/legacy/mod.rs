@@ -33,7 +33,8 @@ pub(super) enum OldFormat {
 #[derive(Clone, Copy)]
 pub(super) struct Past {
     /// The oldest format that can save the state. Nodes compare their states by its bytes, so all
-    /// releases must choose the same one. It is `None` after the first command of the current format.
+    /// releases must choose the same one. It is `None` in a new cluster, and after the first command of
+    /// the current format.
     pub format: Option<OldFormat>,
     has_ticks: bool,
 }

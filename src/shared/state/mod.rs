@@ -490,6 +490,10 @@ impl Replicated for Shared {
         }))
     }
 
+    fn on_new_cluster(&mut self, _: Internal) {
+        self.past = Past::NONE;
+    }
+
     fn take_changes(&mut self) -> Vec<Topic> {
         if std::mem::take(&mut self.must_report) {
             let report = Topic::report(self.next_tick_ms(), self.bytes());

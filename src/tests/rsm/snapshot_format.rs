@@ -49,11 +49,13 @@ struct SnapshotFields {
     newest: Option<NewestFields>,
     values: (u64, Vec<Vec<u8>>),
     sessions: Vec<SessionFields>,
-    /// These three are only in version 9.
+    /// From version 9 on. Version 10 has these three only if there are clients.
     first_use: u64,
     forgotten_until: u64,
     clients: Vec<ClientFields>,
     ids: (u64, Vec<(Vec<u8>, ReplyFields)>),
+    /// The fingerprint of all ids.
+    fingerprint: Option<[u8; 4]>,
     machine: (u8, Vec<u8>),
 }
 
@@ -99,7 +101,10 @@ impl SnapshotFields {
             numbers(&mut out, &[*last_used, *floor, reply_slots.len() as u64]);
             reply_slots.iter().for_each(|slot| reply(&mut out, *slot));
         }
-        if self.version == 9 {
+        if self.version == 10 {
+            out.push(u8::from(!self.clients.is_empty()));
+        }
+        if !self.clients.is_empty() {
             numbers(&mut out, &[self.first_use, self.forgotten_until, self.clients.len() as u64]);
             for ClientFields { id, last, replies } in &self.clients {
                 out.extend_from_slice(&id.to_le_bytes());
@@ -112,8 +117,12 @@ impl SnapshotFields {
         }
         numbers(&mut out, &[self.ids.0, self.ids.1.len() as u64]);
         for (id, first) in &self.ids.1 {
+            if self.fingerprint.is_some() {
+                out.push(0);
+            }
             text(&mut out, id);
             reply(&mut out, *first);
+            out.extend(self.fingerprint.iter().flatten());
         }
         out.push(self.machine.0);
         out.extend_from_slice(&self.machine.1);
@@ -140,7 +149,7 @@ fn fields() -> SnapshotFields {
     let (first, null) = ((4, 2, 2), (8, 3, 0));
     let reply_slots = vec![FREE, FREE, first, null];
     SnapshotFields {
-        version: 7,
+        version: 10,
         applied: 9,
         term: 3,
         program_version: 5,
@@ -164,6 +173,7 @@ fn fields() -> SnapshotFields {
         forgotten_until: 0,
         clients: vec![],
         ids: (0, vec![(b"a".to_vec(), first), (b"b".to_vec(), null)]),
+        fingerprint: None,
         machine: (1, (((4 + 5) * 31 + 5 + 3) * 31 + 8u64).to_le_bytes().to_vec()),
     }
 }
@@ -195,7 +205,7 @@ fn the_encoding_matches_the_documented_format() {
     step(&mut rsm, 3, &TestEntry::Undecodable);
     assert_eq!(snapshot(&rsm), fields().bytes());
 
-    let empty = [7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0];
+    let empty = [10, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     assert_eq!(snapshot(&plain()), empty);
 }
 
@@ -210,10 +220,19 @@ fn fingerprints_and_refusals_match_the_documented_format() {
     let ids = [0, 2, 1, b'a', 2, 1, 0, 0, 1, b'b', 4, 1, 0];
     let fingerprint = [176, 31, 162, 93];
     let end = [&slots[..], &[0], &ids, &fingerprint, &[0]].concat();
-    let mut bytes = snapshot(&rsm);
+    let bytes = snapshot(&rsm);
     assert_eq!((bytes[0], &bytes[bytes.len() - end.len()..]), (10, &end[..]));
-    bytes[0] = 9;
-    assert!(refusal(&mut plain(), &bytes).contains("does not exist"), "a refusal needs version 10");
+}
+
+#[test]
+fn a_state_of_an_old_version_is_saved_in_the_newest_one() {
+    let diverged = SnapshotFields { diverged_at: 5, ..fields() };
+    for (version, newest) in [(7, fields()), (8, diverged), (9, fields_with_clients())] {
+        let old = SnapshotFields { version, ..newest.clone() };
+        let mut rsm = with_hash_machine(instance(1), &limits());
+        rsm.restore_bytes(&old.bytes(), &mut Vec::new()).expect("a valid snapshot");
+        assert_eq!(snapshot(&rsm), newest.bytes(), "version {version}");
+    }
 }
 
 type Change = fn(&mut SnapshotFields);
@@ -266,7 +285,7 @@ fn check_changes_of(valid: &SnapshotFields, cases: &[(&str, &str, Change)]) {
 
 #[test]
 fn the_faults_of_a_state_are_restored_and_saved_again() {
-    let bytes = SnapshotFields { version: 8, skipped_until: 7, diverged_at: 5, ..fields() }.bytes();
+    let bytes = SnapshotFields { skipped_until: 7, diverged_at: 5, ..fields() }.bytes();
     let mut rsm = with_hash_machine(instance(1), &limits());
     rsm.restore_bytes(&bytes, &mut Vec::new()).expect("a valid snapshot");
     assert_eq!(
@@ -328,9 +347,7 @@ fn impossible_headers_are_refused() {
         ("a skipped command that does not exist", "skipped_until: 9", |fields| {
             fields.skipped_until = 9
         }),
-        ("a comparison after the last entry", "diverged_at", |fields| {
-            (fields.version, fields.diverged_at) = (8, 10);
-        }),
+        ("a comparison after the last entry", "diverged_at", |fields| fields.diverged_at = 10),
         ("the newest command after the last entry", "entry 10", |fields| {
             fields.newest = Some((10, 3, 5, vec![], b"0".to_vec()));
         }),
@@ -435,7 +452,10 @@ fn impossible_ids_are_refused() {
     check(&[
         ("more ids than entries", "ids from number 7", |fields| fields.ids.0 = 7),
         ("a number far too high", "ids from", |fields| fields.ids.0 = u64::MAX),
-        ("an empty id", "id \"\"", |fields| fields.ids.1[0].0.clear()),
+        ("an empty id", "id \"\"", |fields| {
+            fields.fingerprint = Some([0; 4]);
+            fields.ids.1[0].0.clear();
+        }),
         ("a long id", "id \"iii", |fields| fields.ids.1[0].0 = vec![b'i'; 257]),
         ("an id that is not UTF-8", "malformed", |fields| fields.ids.1[0].0 = vec![0xff]),
         ("duplicate id", "duplicate id \"a\"", |fields| fields.ids.1[1].0 = b"a".to_vec()),
@@ -444,7 +464,7 @@ fn impossible_ids_are_refused() {
         }),
         ("without a reply", "malformed", |fields| fields.ids.1[1].1 = FREE),
         ("too many", "too_many", |fields| {
-            fields.ids.1 = (1..8).map(|at| (vec![b'a' + at as u8], (at, 2, 0))).collect();
+            fields.ids.1 = (1..11).map(|at| (vec![b'a' + at as u8], (at, 2, 0))).collect();
         }),
     ]);
 }
@@ -454,7 +474,6 @@ fn fields_with_clients() -> SnapshotFields {
     let null = |index| (index, 1, 0);
     let reply_slots = vec![null(7)];
     SnapshotFields {
-        version: 9,
         applied: 7,
         term: 1,
         program_version: 0,
@@ -483,16 +502,14 @@ fn fields_with_clients() -> SnapshotFields {
 
 #[test]
 fn the_encoding_of_clients_matches_the_documented_format() {
-    for (level, version) in [(2, 7), (3, 9)] {
+    for level in [2, 3] {
         let mut rsm = with_hash_machine(instance(1), &limits());
         rsm.set_feature_level(level);
         step(&mut rsm, 1, &open(1));
-        assert_eq!(snapshot(&rsm)[0], 7, "the table was not used");
         for (seq, end) in (2..).zip(["1-1", "2-1", "3-1", "4-5", "3-6-4", "4-9"]) {
             let id = Some(format!("~000000000000000{end}"));
             step(&mut rsm, 1, &TestEntry::Command { session: 1, seq, floor: seq, id, json: 0 });
         }
-        assert_eq!(snapshot(&rsm)[0], version);
         assert_eq!(snapshot(&rsm) == fields_with_clients().bytes(), level == 3);
     }
 }
