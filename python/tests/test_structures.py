@@ -148,11 +148,11 @@ def test_a_class_and_the_structures_share_a_node_and_its_snapshots(tmp_path):
 
 
 def test_a_node_and_a_remote_client_report_the_feature_level():
-    config = Config.local(["a"]).replace(max_feature_level=4)
+    config = Config.local(["a"]).replace(max_feature_level=5)
     with RaftNode(config, "a", Shared) as node, Remote(config) as remote:
         remote.client_request(Request.compare_states().urgent()).wait()
-        assert node.check_committed_entry().feature_level == 4
-        eventually(lambda: remote.feature_level == 4)
+        assert node.check_committed_entry().feature_level == 5
+        eventually(lambda: remote.feature_level == 5)
 
 
 def test_a_job_has_its_id_and_is_due_at_once_after_a_time_that_has_passed(start):

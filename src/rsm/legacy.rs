@@ -47,18 +47,6 @@ pub(super) fn has_fingerprints(feature_level: u32) -> bool {
     feature_level >= 4
 }
 
-/// Returns whether the other nodes can decode an entry with a fingerprint. Otherwise the entry has
-/// none, and each node computes it.
-pub(crate) fn decodes_fingerprints(feature_level: u32) -> bool {
-    feature_level >= 5
-}
-
-/// Returns whether the other nodes hash values in the same way as this build, and can decode that a
-/// digest is exact. Otherwise this node reports only hashes of bytes.
-pub(super) fn has_current_digests(feature_level: u32) -> bool {
-    feature_level >= 5
-}
-
 /// Returns whether a log with this bootstrap record applies all commands by the current rules. Otherwise
 /// the initial state of `Shared` keeps the old rules, and its old format records this.
 pub(super) fn starts_without_old_formats(record: &Membership) -> bool {

@@ -114,7 +114,6 @@ use self::machine::{MachineHost, NotApplied};
 use self::own_sessions::OwnSessions;
 
 pub(crate) use comparison::{Comparison, Verdict};
-pub(crate) use legacy::decodes_fingerprints;
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
 pub(crate) use machine_digest::{MachineDigest, initial_digest};
 pub(crate) use own_sessions::SessionOutcome;
@@ -379,11 +378,9 @@ impl ReplicatedState {
     }
 
     /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
-    /// state machine, if it is ahead of the replicated state, or if the other nodes hash differently.
+    /// state machine, or if it is ahead of the replicated state.
     pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
-        let is_comparable =
-            |it: &MachineDigest| !it.is_exact() || legacy::has_current_digests(self.feature_level);
-        Ok(self.machine.digest(self.state.applied)?.filter(is_comparable))
+        self.machine.digest(self.state.applied)
     }
 
     /// Records that a snapshot of the current state has started, or was restored.

@@ -81,8 +81,8 @@ impl fmt::Display for Export {
 /// first node. If nodes of the previous release must join, set `max_feature_level` before this node
 /// opens the directory.
 ///
-/// From feature level 5 on, the [fencing tokens](crate::Liveness::token) of its members exceed those of
-/// the old cluster, if the clock of the first node is right.
+/// The [fencing tokens](crate::Liveness::token) of its members exceed those of the old cluster, if the
+/// clock of the first node is right.
 ///
 /// If the state machine has its own persistent storage ([`StateMachine::applied`]), stop the node
 /// and copy that storage, too. Do not copy the storage of a running node: it may contain entries

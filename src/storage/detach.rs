@@ -23,7 +23,7 @@ use std::{io, slice};
 use crate::api::error::Error;
 use crate::raft::log::Log;
 use crate::raft::{HardState, PersistedState};
-use crate::storage::{self, FileSystem, SnapshotWriter, Wal, legacy};
+use crate::storage::{self, FileSystem, SnapshotWriter, Wal};
 use crate::types::encoding::snapshot::{self, SnapshotDraft};
 use crate::types::ids::{ClusterId, Index, NodeId, Term};
 use crate::types::internal_entry::InternalEntry;
@@ -110,9 +110,7 @@ pub(crate) fn mark_restore(state: &mut PersistedState, restore: Restore) {
         append(InternalEntry::Members(Box::new(members.clone())));
     }
     assert!(!members.versions.is_outdated(), "a restore with {:?}", members.versions);
-    if legacy::has_token_base(members.versions.features) {
-        members.token_base = members.token_base.max(restore.unix_time_us);
-    }
+    members.token_base = members.token_base.max(restore.unix_time_us);
     append(InternalEntry::Members(Box::new(members.created_at(restore.unix_time_us))));
     append(InternalEntry::Restored(restore.unix_time_us));
 }

@@ -48,22 +48,22 @@ impl Replicated for Unused {
     }
 }
 
-/// Starts a cluster at feature level 4.
+/// Starts a cluster at feature level 5.
 fn start() -> Cluster {
     let machine = |_: &str| Combined::<Unused, Levels>::new(Unused);
-    let builder = ClusterBuilder::voters(3).durable().keys(json!({ "max_feature_level": 4 }));
+    let builder = ClusterBuilder::voters(3).durable().keys(json!({ "max_feature_level": 5 }));
     builder.configure(move |config| config.state_machine(machine)).start()
 }
 
 /// Sends five commands without waiting, and returns the replies of those that were not refused.
 fn replies(highest: u32, send: impl Fn(Needs) -> PendingReply<u64>) -> Vec<u64> {
-    let results = [highest, 1, highest, highest, 4]
+    let results = [highest, 1, highest, highest, 5]
         .map(|level| send(Needs { level }))
         .map(PendingReply::wait);
     Vec::from_iter(results.into_iter().filter_map(|result| match result {
         Ok(count) => Some(count),
         Err(RequestError::Invalid { reason, .. }) => {
-            assert!(reason.contains("level 5, but the cluster has level 4"), "{reason}");
+            assert!(reason.contains("level 6, but the cluster has level 5"), "{reason}");
             None
         }
         Err(error) => panic!("{error}"),
@@ -85,19 +85,21 @@ fn all_replies(highest: u32) -> Vec<u64> {
 
 #[test]
 fn commands_of_the_current_level_succeed_before_the_node_knows_this_level() {
-    assert_eq!(all_replies(4), Vec::from_iter(1..=15));
+    assert_eq!(all_replies(5), Vec::from_iter(1..=15));
 }
 
 #[test]
 #[ignore = "host test: load"]
 fn commands_of_a_higher_level_are_refused() {
-    assert_eq!(all_replies(5), Vec::from_iter(1..=6));
+    assert_eq!(all_replies(6), Vec::from_iter(1..=6));
 }
 
 /// The cluster would rise above this limit, and close the way back that the operator wants to keep.
 #[test]
 fn a_limit_below_the_lowest_level_is_refused() {
-    let config = Config::local(["a"]).and_then(|it| it.with(json!({ "max_feature_level": 3 })));
+    let config = Config::local(["a"]).and_then(|it| it.with(json!({ "max_feature_level": 4 })));
     let error = config.expect_err("a refusal").to_string();
-    assert!(error.contains("max_feature_level") && error.contains("4 to"), "{error}");
+    for part in ["max_feature_level", "needs level 5", "remove the key", "stop all nodes"] {
+        assert!(error.contains(part), "{error}");
+    }
 }

@@ -1187,7 +1187,7 @@ mod tests {
                 "socket_buffer_bytes": 200000,
                 "busy_poll_us": 0,
                 "inline_apply_ms": 2,
-                "max_feature_level": 4,
+                "max_feature_level": 5,
                 "snapshot_bytes_per_second": 200000,
                 "max_value_bytes": 64,
                 "datagram_bytes": 1300,
@@ -1206,7 +1206,7 @@ mod tests {
         assert_eq!((settings.tick_us, settings.busy_poll_us), (Some(20_000), 0));
         assert_eq!(settings.inline_apply_us, 2_000);
         assert_eq!(settings.socket_buffer_bytes, 200_000);
-        assert_eq!(settings.max_feature_level, Some(4));
+        assert_eq!(settings.max_feature_level, Some(5));
         assert_eq!(settings.snapshot_bytes_per_second, Some(200_000));
         assert_eq!(settings.max_value_bytes, 64);
         assert_eq!(settings.datagram_bytes, Some(1_300));

@@ -75,6 +75,22 @@ const FEATURE_LEVEL: RangeInclusive<u64> = MIN_FEATURE_LEVEL as u64..=u32::MAX a
 const DATAGRAM_BYTES: RangeInclusive<u64> = LEAST_BYTES as u64..=LOOPBACK_DATAGRAM as u64;
 const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
 
+/// Refuses a limit that the cluster would exceed at once, which would close the way back.
+fn check_outdated_level(keys: &RawConfig) -> Result<(), Error> {
+    let key = "max_feature_level";
+    match integer(keys, key, MIN_FEATURE_LEVEL.into(), 0..=u64::MAX) {
+        Ok(level) if level < MIN_FEATURE_LEVEL.into() => {
+            let problem = format!("is {level}, but this release needs level {MIN_FEATURE_LEVEL}");
+            let remedy = format!(
+                "remove the key. Before a rolling upgrade, wait until the old nodes have level \
+                 {MIN_FEATURE_LEVEL}. Otherwise stop all nodes, and upgrade them together"
+            );
+            Err(Error::config(key, problem, remedy))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Validates a config. Without the key `nodes`, it has the `default_nodes`. Relative paths stay
 /// relative.
 pub(super) fn validate(
@@ -121,6 +137,7 @@ pub(super) fn validate(
         optional("snapshot_bytes_per_second", SNAPSHOT_BYTES_PER_SECOND)?;
     let program_version =
         optional("program_version", PROGRAM_VERSION)?.map(|version| version as u32);
+    check_outdated_level(keys)?;
     let max_feature_level = optional("max_feature_level", FEATURE_LEVEL)?.map(|level| level as u32);
     let datagram_bytes = optional("datagram_bytes", DATAGRAM_BYTES)?.map(|bytes| bytes as usize);
     let bootstrap = bootstrap(keys)?;

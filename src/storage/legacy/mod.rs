@@ -16,13 +16,9 @@ pub(super) fn is_convertible(version: u32) -> bool {
     version == FIRST_RELEASE_VERSION
 }
 
-/// Returns whether all members can read `Membership::token_base`.
-pub(super) fn has_token_base(feature_level: u32) -> bool {
-    feature_level >= 5
-}
-
 /// Returns whether the cluster can no longer return to a release that knows no nonces. Such a release would
-/// continue a reused segment with frames that this one takes for old ones.
+/// continue a reused segment with frames that this one takes for old ones. The level rises at once, but
+/// a follower can trim its log many times before it receives the rise.
 pub(super) fn may_reuse_segments(feature_level: u32) -> bool {
     feature_level >= 5
 }

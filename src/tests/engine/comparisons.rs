@@ -26,10 +26,9 @@ impl Replicated for Sum {
 }
 
 /// Starts a node with each of these states. Returns the leader, too.
-fn start(sums: [u64; 3], max_feature_level: Option<u32>) -> (TestCluster, usize) {
+fn start(sums: [u64; 3]) -> (TestCluster, usize) {
     let mut network = FaultyNetwork::new(3, false, 5);
     network.comparison_delay_us = Some(COMPARISON_DELAY_US);
-    network.max_feature_level = max_feature_level;
     let mut cluster = TestCluster::new(3, 5, network);
     for (node, sum) in sums.into_iter().enumerate() {
         let me = cluster.node_cluster(node).raft().me();
@@ -54,7 +53,7 @@ fn seconds_until_comparison(cluster: &mut TestCluster) -> u64 {
 
 #[test]
 fn each_write_is_compared_within_a_minute_and_an_idle_cluster_writes_nothing() {
-    let (mut cluster, leader) = start([0; 3], None);
+    let (mut cluster, leader) = start([0; 3]);
     for _ in 0..2 {
         cluster.run_for(10 * SECOND);
         let last_index = cluster.node_cluster(leader).raft().log().last_index();
@@ -67,7 +66,7 @@ fn each_write_is_compared_within_a_minute_and_an_idle_cluster_writes_nothing() {
 
 #[test]
 fn the_slowest_member_spends_a_hundredth_of_its_time_on_comparisons() {
-    let (mut cluster, leader) = start([0; 3], None);
+    let (mut cluster, leader) = start([0; 3]);
     seconds_until_comparison(&mut cluster);
     let report = DigestReport {
         is_exact: false,
@@ -86,7 +85,7 @@ fn the_slowest_member_spends_a_hundredth_of_its_time_on_comparisons() {
 
 #[test]
 fn a_routine_comparison_of_exact_digests_marks_a_node_as_diverged() {
-    let (mut cluster, _) = start([1, 0, 0], None);
+    let (mut cluster, _) = start([1, 0, 0]);
     seconds_until_comparison(&mut cluster);
     cluster.run_for(10 * SECOND);
     assert_eq!(cluster.nodes[0].last_comparison().expect("a result").different, ["node0"]);
@@ -97,7 +96,7 @@ fn a_routine_comparison_of_exact_digests_marks_a_node_as_diverged() {
 
 #[test]
 fn an_idle_cluster_repeats_the_comparison_while_a_node_differs() {
-    let (mut cluster, _) = start([1, 0, 0], None);
+    let (mut cluster, _) = start([1, 0, 0]);
     seconds_until_comparison(&mut cluster);
     cluster.run_for(10 * SECOND);
     // This node cannot ask for the next comparison, as if it had missed its verdict.
@@ -106,12 +105,4 @@ fn an_idle_cluster_repeats_the_comparison_while_a_node_differs() {
         let before = last_comparison(&cluster);
         cluster.run_until(31 * SECOND, |cluster| last_comparison(cluster) != before);
     }
-}
-
-/// The previous release hashes values in another way.
-#[test]
-fn values_are_not_compared_at_feature_level_4() {
-    let (mut cluster, _) = start([1, 0, 0], Some(4));
-    seconds_until_comparison(&mut cluster);
-    assert_eq!(cluster.nodes[0].last_comparison().expect("a result").unchecked.len(), 3);
 }

@@ -15,10 +15,11 @@ use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
 use crate::types::operation::{Operation, session_and_seq};
 
-/// The nodes support level 5, and their configs limit the cluster to `level`.
+/// The nodes support level 6, and their configs limit the cluster to `level`.
 fn start(size: usize, level: u32, seed: u64) -> TestCluster {
     let mut network = FaultyNetwork::new(size, true, seed);
-    (network.newest_feature_level, network.max_feature_level) = (5, Some(level));
+    network.newest_feature_level = 6;
+    network.max_feature_level = Some(level);
     TestCluster::new(size, seed, network)
 }
 
@@ -33,10 +34,10 @@ fn command(value: u64, level: u32) -> Request {
 #[test]
 fn only_commands_above_the_level_are_refused_and_the_others_keep_their_order() {
     for seed in 0..18 {
-        let (size, level) = ([1, 3][seed as usize % 2], 4 + (seed / 2 % 2) as u32);
+        let (size, level) = ([1, 3][seed as usize % 2], 5 + (seed / 2 % 2) as u32);
         let (mut cluster, node) = (start(size, level, seed), seed as usize % size);
         cluster.faults(3);
-        let needed = |value: u64| [5, 1, 4, 5][value as usize % 4];
+        let needed = |value: u64| [6, 1, 5, 6][value as usize % 4];
         for value in 0..100 {
             cluster.request(node, command(value, needed(value)));
             cluster.run_for(10_000);
@@ -53,7 +54,7 @@ fn only_commands_above_the_level_are_refused_and_the_others_keep_their_order() {
 
 #[test]
 fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
-    let mut cluster = start(3, 4, 1);
+    let mut cluster = start(3, 5, 1);
     cluster.wait_for_leader(None);
     cluster.network.max_feature_level = None;
     (0..3).for_each(|node| cluster.restart(node, true));
@@ -62,11 +63,11 @@ fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
     cluster.command(node, json!(0));
     cluster.wait_for_answers(SECOND);
     let members = |cluster: &TestCluster| cluster.node_cluster(leader).members().cloned();
-    cluster.run_until(30 * SECOND, |it| members(it).is_some_and(|it| it.versions.features == 5));
+    cluster.run_until(30 * SECOND, |it| members(it).is_some_and(|it| it.versions.features == 6));
     cluster.isolate(node);
-    cluster.run_until(SECOND, |cluster| cluster.node_cluster(leader).feature_level() == 5);
-    assert_eq!(cluster.node_cluster(node).feature_level(), 4);
-    cluster.request(node, command(1, 5));
+    cluster.run_until(SECOND, |cluster| cluster.node_cluster(leader).feature_level() == 6);
+    assert_eq!(cluster.node_cluster(node).feature_level(), 5);
+    cluster.request(node, command(1, 6));
     cluster.request(node, command(2, 1));
     cluster.run_for(SECOND);
     cluster.heal();
@@ -75,8 +76,8 @@ fn a_node_that_has_missed_the_rise_of_the_level_does_not_refuse_a_command() {
 }
 
 #[test]
-fn entries_have_fingerprints_from_level_5_on_and_a_retry_is_recognized_across_the_rise() {
-    let mut cluster = start(3, 4, 1);
+fn entries_have_fingerprints_that_distinguish_a_retry_from_another_command() {
+    let mut cluster = start(3, 5, 1);
     let send = |cluster: &mut TestCluster, node, id: &str, value: u64| {
         let mut request = Request::command(&value).id(id);
         let RequestKind::Command { buf } = &mut request.kind else { unreachable!() };
@@ -85,10 +86,6 @@ fn entries_have_fingerprints_from_level_5_on_and_a_retry_is_recognized_across_th
         cluster.wait_for_answers(5 * SECOND);
     };
     send(&mut cluster, 0, "a", 1);
-    cluster.network.max_feature_level = None;
-    (0..3).for_each(|node| cluster.restart(node, true));
-    cluster
-        .run_until(30 * SECOND, |it| (0..3).all(|node| it.node_cluster(node).feature_level() == 5));
     for (node, id, value) in [(1, "a", 1), (2, "a", 2), (0, "b", 3), (1, "b", 3), (2, "b", 4)] {
         send(&mut cluster, node, id, value);
     }
@@ -102,12 +99,12 @@ fn entries_have_fingerprints_from_level_5_on_and_a_retry_is_recognized_across_th
         },
         Payload::Internal(_) => None,
     });
-    assert_eq!(Vec::from_iter(has_fingerprints), [false, true, true, true, true, true]);
+    assert_eq!(Vec::from_iter(has_fingerprints), [true; 6]);
 }
 
 /// Returns nodes that have just started with logs of feature level 1.
 fn start_with_old_logs(size: usize) -> TestCluster {
-    let mut cluster = start(size, 4, 1);
+    let mut cluster = start(size, 5, 1);
     cluster.wait_for_leader(None);
     cluster.run_for(SECOND);
     for node in 0..size {
@@ -132,7 +129,7 @@ fn start_with_old_logs(size: usize) -> TestCluster {
 fn an_outdated_level_rises_at_once_and_requests_wait_for_it() {
     for (size, node) in [(1, 0), (3, 0), (3, 1), (3, 2)] {
         let mut cluster = start_with_old_logs(size);
-        cluster.request(node, command(7, 4));
+        cluster.request(node, command(7, 5));
         cluster.request(node, Request::compare_states());
         cluster.request((node + 1) % size, command(8, 1));
         cluster.wait_for_answers(2 * SECOND);
@@ -144,11 +141,11 @@ fn an_outdated_level_rises_at_once_and_requests_wait_for_it() {
                 Payload::Client(bytes) => {
                     let is_comparison = Operation::decode(bytes) == Some(Operation::Compare);
                     let needs_level = is_comparison || session_and_seq(bytes).is_some();
-                    assert!(!needs_level || levels.last() == Some(&4), "entry {index}: {levels:?}");
+                    assert!(!needs_level || levels.last() == Some(&5), "entry {index}: {levels:?}");
                 }
             }
         }
-        assert_eq!(levels, [1, 2, 3, 4]);
+        assert_eq!(levels, [1, 2, 3, 4, 5]);
     }
 }
 

@@ -44,9 +44,9 @@ fn restart(world: &mut World, node_index: usize, versions: SupportedVersions) {
 /// can return to the old program.
 #[test]
 fn versions_rise_when_all_members_support_them() {
-    let (old, new) = (versions((4, 4), 3), versions((4, 5), 4));
+    let (old, new) = (versions((5, 5), 3), versions((5, 6), 4));
     let mut world = started(Plan::voters(3).learners(1), &[old; 4]);
-    let before = ClusterVersions { features: 4, program: 3 };
+    let before = ClusterVersions { features: 5, program: 3 };
     for (node_index, versions) in [(0, new), (1, new), (1, old), (1, new), (2, new)] {
         restart(&mut world, node_index, versions);
         assert_eq!(agreed(&world, 0), before);
@@ -54,7 +54,7 @@ fn versions_rise_when_all_members_support_them() {
     restart(&mut world, 3, new);
     assert_eq!(agreed(&world, 0), before, "a node may still return to the old program");
     world.run_for(10_000 * MS);
-    let after = ClusterVersions { features: 5, program: 4 };
+    let after = ClusterVersions { features: 6, program: 4 };
     assert!((0..4).all(|node_index| agreed(&world, node_index) == after));
 }
 
@@ -66,9 +66,9 @@ fn a_new_cluster_starts_at_the_highest_feature_level() {
 
 #[test]
 fn a_cluster_of_the_previous_release_rises_to_the_highest_feature_level() {
-    let mut world = started(Plan::voters(3), &[versions((1, 4), 0); 3]);
+    let mut world = started(Plan::voters(3), &[versions((1, 5), 0); 3]);
     (0..3).for_each(|node_index| restart(&mut world, node_index, SupportedVersions::default()));
-    assert_eq!(agreed(&world, 0).features, 4, "a node may still return to the previous release");
+    assert_eq!(agreed(&world, 0).features, 5, "a node may still return to the previous release");
     world.run_until(12_000 * MS, "the rise", |it| agreed(it, 0).features == FEATURE_LEVEL);
 }
 
@@ -76,17 +76,17 @@ fn a_cluster_of_the_previous_release_rises_to_the_highest_feature_level() {
 /// ignored. The learner then stopped.
 #[test]
 fn a_new_cluster_uses_the_versions_of_its_oldest_learner() {
-    let (old, new) = (versions((4, 4), 1), versions((4, 5), 2));
+    let (old, new) = (versions((5, 5), 1), versions((5, 6), 2));
     let mut world = started(Plan::voters(3).learners(1), &[new, new, new, old]);
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0), ClusterVersions { features: 4, program: 1 });
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 5, program: 1 });
     assert_eq!(world.protocol(3).failure(), None);
 }
 
 /// The voters would stop if the cluster used the feature level of this learner.
 #[test]
 fn a_new_cluster_ignores_a_learner_without_a_common_feature_level() {
-    let (old, new) = (versions((4, 4), 1), versions((5, 6), 2));
+    let (old, new) = (versions((5, 5), 1), versions((6, 7), 2));
     let mut world = World::new(Plan::voters(3).learners(1));
     world.expects_failures = true;
     for (node_index, versions) in [new, new, new, old].into_iter().enumerate() {
@@ -94,14 +94,14 @@ fn a_new_cluster_ignores_a_learner_without_a_common_feature_level() {
         world.start(node_index);
     }
     world.run_for(2_000 * MS);
-    assert_eq!(agreed(&world, 0), ClusterVersions { features: 6, program: 2 });
+    assert_eq!(agreed(&world, 0), ClusterVersions { features: 7, program: 2 });
 }
 
 #[test]
 fn a_learner_that_stops_before_the_bootstrap_does_not_keep_the_versions_low() {
     let mut world = World::new(Plan::voters(3).learners(1));
     for (node, program) in world.nodes.iter_mut().zip([2, 2, 2, 1]) {
-        node.versions = versions((4, 4), program);
+        node.versions = versions((5, 5), program);
     }
     world.start_nodes([0, 1, 3]);
     world.run_for(500 * MS);
@@ -117,9 +117,9 @@ fn a_learner_that_stops_before_the_bootstrap_does_not_keep_the_versions_low() {
 /// sending messages under this name, and the real member needs some time to answer the challenge.
 #[test]
 fn versions_rise_although_a_name_is_used_twice() {
-    let mut world = started(Plan::voters(3).spares(1), &[versions((4, 4), 3); 3]);
+    let mut world = started(Plan::voters(3).spares(1), &[versions((5, 5), 3); 3]);
     for node_index in 0..3 {
-        restart(&mut world, node_index, versions((4, 4), 4));
+        restart(&mut world, node_index, versions((5, 5), 4));
     }
     world.faults.set_delay(40 * MS, 40 * MS);
     world.nodes[3].name = "c".to_string();
@@ -133,28 +133,28 @@ fn versions_rise_although_a_name_is_used_twice() {
 fn feature_level_does_not_exceed_the_config() {
     let mut world = World::new(Plan::voters(3));
     for node_index in 0..3 {
-        world.nodes[node_index].versions = versions((4, 5), 0);
-        world.nodes[node_index].max_feature_level = Some(4);
+        world.nodes[node_index].versions = versions((5, 6), 0);
+        world.nodes[node_index].max_feature_level = Some(5);
         world.start(node_index);
     }
     world.run_until(10_000 * MS, "a leader", World::is_settled);
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0).features, 4);
+    assert_eq!(agreed(&world, 0).features, 5);
     for node_index in 0..3 {
         world.nodes[node_index].max_feature_level = None;
-        restart(&mut world, node_index, versions((4, 5), 0));
+        restart(&mut world, node_index, versions((5, 6), 0));
     }
     world.run_for(12_000 * MS);
-    assert_eq!(agreed(&world, 0).features, 5);
+    assert_eq!(agreed(&world, 0).features, 6);
 }
 
 /// A node stops if its program is too old, or if it does not support the feature level of the
 /// cluster.
 #[test]
 fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
-    for old in [versions((4, 5), 3), versions((4, 4), 4), versions((6, 7), 4)] {
-        let mut world = started(Plan::voters(3), &[versions((4, 5), 4); 3]);
-        assert_eq!(agreed(&world, 0), ClusterVersions { features: 5, program: 4 });
+    for old in [versions((5, 6), 3), versions((5, 5), 4), versions((7, 8), 4)] {
+        let mut world = started(Plan::voters(3), &[versions((5, 6), 4); 3]);
+        assert_eq!(agreed(&world, 0), ClusterVersions { features: 6, program: 4 });
         world.crash(2);
         world.nodes[2].versions = old;
         world.start(2);
@@ -163,7 +163,7 @@ fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
         assert!(matches!(failure, Some(Failure::UnsupportedVersions { .. })), "{failure:?}");
         assert_eq!(world.protocol(0).failure(), None);
         assert_eq!(world.protocol(1).failure(), None);
-        restart(&mut world, 2, versions((5, 6), 5));
+        restart(&mut world, 2, versions((6, 7), 5));
         assert_eq!(world.protocol(2).failure(), None);
     }
 }
@@ -173,7 +173,7 @@ fn a_node_with_an_old_program_stops_when_the_version_has_risen() {
 #[test]
 fn a_node_with_an_old_program_stops_without_a_leader() {
     for has_log in [true, false] {
-        let mut world = started(Plan::voters(3), &[versions((4, 4), 4); 3]);
+        let mut world = started(Plan::voters(3), &[versions((5, 5), 4); 3]);
         world.run_for(11_000 * MS);
         assert_eq!(agreed(&world, 1).program, 4);
         world.crash(0);
@@ -182,7 +182,7 @@ fn a_node_with_an_old_program_stops_without_a_leader() {
             true => world.restore_old_disk(2, 1),
             false => world.erase_disk(2),
         }
-        world.nodes[2].versions = versions((4, 4), 3);
+        world.nodes[2].versions = versions((5, 5), 3);
         world.start(2);
         world.run_for(1_000 * MS);
         let failure = world.protocol(2).failure();
@@ -228,11 +228,11 @@ fn nodes_without_a_common_protocol_version_ignore_each_other() {
 }
 
 #[test]
-fn a_node_without_feature_level_4_is_ignored() {
+fn a_node_without_feature_level_5_is_ignored() {
     let mut world = World::new(Plan { by_majority: true, ..Plan::voters(3) });
-    world.nodes[2].versions = versions((1, 3), 0);
+    world.nodes[2].versions = versions((1, 4), 0);
     let [warnings, _] = warnings_after_exclusion(world);
-    assert_eq!(warnings, [format!("ignores c, because it lacks feature level 4: {REMEDY}")]);
+    assert_eq!(warnings, [format!("ignores c, because it lacks feature level 5: {REMEDY}")]);
 }
 
 /// The members of a running cluster notify a node that returns with an incompatible version.
@@ -290,7 +290,7 @@ fn nodes_of_clusters_with_different_names_ignore_each_other() {
 /// After the last old node was removed, the version rises. This does not stop the removed node.
 #[test]
 fn a_removed_node_with_an_old_program_does_not_fail() {
-    let (old, new) = (versions((4, 4), 3), versions((4, 4), 4));
+    let (old, new) = (versions((5, 5), 3), versions((5, 5), 4));
     let mut world = started(Plan::voters(3), &[new, new, old]);
     assert_eq!(agreed(&world, 0).program, 3);
     world.remove(0, 2);
@@ -303,7 +303,7 @@ fn a_removed_node_with_an_old_program_does_not_fail() {
 /// Until the version rises, each node can return to the old program.
 #[test]
 fn a_node_returns_to_the_old_program_while_the_last_one_is_upgraded() {
-    let (old, new) = (versions((4, 4), 3), versions((4, 4), 4));
+    let (old, new) = (versions((5, 5), 3), versions((5, 5), 4));
     let mut world = started(Plan::voters(5), &[new, new, new, new, old]);
     let leader = world.leader().expect("a leader");
     let back = (0..4).find(|node_index| *node_index != leader).expect("a follower");
@@ -321,7 +321,7 @@ fn a_node_returns_to_the_old_program_while_the_last_one_is_upgraded() {
 /// A member is stopped for its rollback shortly before the version would rise.
 #[test]
 fn the_version_does_not_rise_while_a_member_is_stopped() {
-    let (old, new) = (versions((4, 4), 3), versions((4, 4), 4));
+    let (old, new) = (versions((5, 5), 3), versions((5, 5), 4));
     let mut world = started(Plan::voters(3), &[old; 3]);
     for node_index in 0..3 {
         restart(&mut world, node_index, new);
@@ -341,11 +341,11 @@ fn the_version_does_not_rise_while_a_member_is_stopped() {
 
 #[test]
 fn a_node_with_an_old_program_is_not_added_and_replaces_no_member() {
-    let mut world = started(Plan::voters(3).spares(1), &[versions((4, 4), 4); 3]);
+    let mut world = started(Plan::voters(3).spares(1), &[versions((5, 5), 4); 3]);
     let before = world.protocol(0).members().cloned();
     world.erase_disk(2);
     for node_index in [2, 3] {
-        world.nodes[node_index].versions = versions((4, 4), 3);
+        world.nodes[node_index].versions = versions((5, 5), 3);
         world.start(node_index);
     }
     world.request_add(0, 3, false);
@@ -359,16 +359,16 @@ fn a_node_with_an_old_program_is_not_added_and_replaces_no_member() {
 #[test]
 fn all_members_must_support_a_version_without_interruption() {
     for is_outage in [true, false] {
-        let mut world = started(Plan::voters(3), &[versions((4, 4), 3); 3]);
+        let mut world = started(Plan::voters(3), &[versions((5, 5), 3); 3]);
         for (node_index, program) in [5, 5, 4].into_iter().enumerate() {
-            restart(&mut world, node_index, versions((4, 4), program));
+            restart(&mut world, node_index, versions((5, 5), program));
         }
         if is_outage {
             world.isolate(&[2]);
         }
         world.run_for(5_000 * MS);
         world.network.restore_all_links();
-        restart(&mut world, 2, versions((4, 4), if is_outage { 4 } else { 5 }));
+        restart(&mut world, 2, versions((5, 5), if is_outage { 4 } else { 5 }));
         world.run_for(5_000 * MS);
         assert_eq!(agreed(&world, 0).program, 3, "outage: {is_outage}");
     }
@@ -377,15 +377,15 @@ fn all_members_must_support_a_version_without_interruption() {
 /// A voter would stop if the cluster used the feature level of the learner or of the config.
 #[test]
 fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
-    for (first_voter, limit) in [((4, 5), None), ((5, 6), Some(4))] {
+    for (first_voter, limit) in [((5, 6), None), ((6, 7), Some(5))] {
         let mut world = World::new(Plan::voters(2).learners(1));
         world.nodes[0].max_feature_level = limit;
-        for (node, features) in world.nodes.iter_mut().zip([first_voter, (5, 6), (4, 4)]) {
-            node.versions = versions(features, 0);
+        for (node, features) in world.nodes.iter_mut().zip([first_voter, (6, 7), (5, 5)]) {
+            node.versions = versions(features, 1);
         }
         world.start_nodes(0..3);
         world.run_for(1_000 * MS);
-        assert_eq!(agreed(&world, 0).features, 5, "limit {limit:?}");
+        assert_eq!(agreed(&world, 0).features, 6, "limit {limit:?}");
     }
 }
 
@@ -394,7 +394,7 @@ fn a_new_cluster_uses_a_feature_level_that_all_voters_support() {
 #[test]
 fn a_new_cluster_uses_the_versions_of_its_voters_although_a_name_is_used_twice() {
     let mut world = World::new(Plan::voters(3));
-    world.nodes.iter_mut().for_each(|node| node.versions = versions((5, 6), 4));
+    world.nodes.iter_mut().for_each(|node| node.versions = versions((6, 7), 4));
     world.start_nodes(0..3);
     while world.protocol(0).members().is_none() {
         for name in ["b", "c"] {
@@ -406,5 +406,5 @@ fn a_new_cluster_uses_the_versions_of_its_voters_although_a_name_is_used_twice()
         }
     }
     let members = world.protocol(0).members().expect("a cluster");
-    assert_eq!(members.versions, ClusterVersions { features: 6, program: 4 });
+    assert_eq!(members.versions, ClusterVersions { features: 7, program: 4 });
 }

@@ -43,13 +43,6 @@ fn the_validator_decides_from_feature_level_3_on() {
     }
 }
 
-/// A leader of the previous release can start a comparison at level 2, which has other digests.
-#[test]
-fn a_node_reports_no_exact_digest_below_feature_level_5() {
-    let has_digest = |level| at_level(level).machine_digest().expect("no error").is_some();
-    assert_eq!([3, 4, 5].map(has_digest), [false, false, true]);
-}
-
 #[derive(Serialize, Deserialize)]
 struct Pay {
     amount: u32,

@@ -22,7 +22,7 @@ use crate::types::test_size::by_size;
 use crate::types::testing::make;
 use crate::types::testing::state_bytes;
 
-const RESTORE: Restore = Restore { unix_time_us: 1_800_000_000_000_001, feature_level: 4 };
+const RESTORE: Restore = Restore { unix_time_us: 1_800_000_000_000_001, feature_level: 5 };
 
 /// The new cluster has the same commands at the same indexes, and in the end, the new node is
 /// its only member.
@@ -152,7 +152,7 @@ fn restore(state: PersistedState, unix_time_us: u64, feature_level: u32) -> Pers
 
 #[test]
 fn a_restore_raises_the_level_in_steps_and_is_marked() {
-    for level in [4, 5] {
+    for level in [5, 6] {
         let state = restore(state_at_level(1), 7, level);
         let entries = state.log.from(Index(6));
         let mut levels = Vec::from_iter(entries.filter_map(|(_, entry)| match &entry.payload {
@@ -169,12 +169,12 @@ fn a_restore_raises_the_level_in_steps_and_is_marked() {
 
 #[test]
 fn an_export_keeps_the_mark_of_a_restore_only_if_its_cluster_has_run() {
-    let mut state = restore(restore(small_state(), 1, 5), 2, 5);
+    let mut state = restore(restore(small_state(), 1, 6), 2, 6);
     assert_eq!((restores(&state), old_log_end(&state)), (vec![2], Some(Index(55))));
     let term = state.hard.term.next();
     let end = append_internal(&mut state, term, InternalEntry::Empty);
     // The level never decreases, so the limit has no effect.
-    let state = restore(state, 3, 4);
+    let state = restore(state, 3, 5);
     assert_eq!((restores(&state), old_log_end(&state)), (vec![2, 3], Some(end)));
 }
 

@@ -55,7 +55,7 @@ fn all_contents_are_described() {
         "  byte 8192: record of 18 bytes, synced up to 8192",
         "    term 3, vote for 0000000000000007, cluster 0000000000000009",
         "    after entry 0 of term 0:",
-        "    entry 1, term 0: members of cluster 0000000000000009 at feature level 4: node0 \
+        "    entry 1, term 0: members of cluster 0000000000000009 at feature level 5: node0 \
          (voter at 127.0.0.1:5000, log 0000000000000001), node1 (voter at 127.0.0.1:5001, log \
          0000000000000002), node2 (learner at 127.0.0.1:5002, log 0000000000000003)",
         "    entry 2, term 2: client entry with 5 bytes",

@@ -93,7 +93,7 @@ fn damage_in_a_reused_segment_is_reported() {
 /// The release 0.2.0 would continue a reused segment without its nonce, and the next upgrade would lose
 /// these records.
 #[test]
-fn no_segment_is_reused_while_the_cluster_can_return_to_the_last_release() {
+fn no_segment_is_reused_while_the_cluster_can_return_to_a_release_without_nonces() {
     for (level, is_reused) in [(4, false), (5, true)] {
         let (files, mut wal) = new_log();
         wal.set_feature_level(level);

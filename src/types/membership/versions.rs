@@ -38,7 +38,7 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
 /// digest (`rsm::comparison`), and the operations 11 and 12.
 pub const FEATURE_LEVEL: u32 = 5;
 /// The lowest feature level that this build writes, and that each peer must support.
-pub const MIN_FEATURE_LEVEL: u32 = 4;
+pub const MIN_FEATURE_LEVEL: u32 = 5;
 
 /// Returns whether this build can decode the parts of a frame with this protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {

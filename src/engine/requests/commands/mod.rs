@@ -35,7 +35,7 @@ use crate::api::reply::{RawReply, RequestResult};
 use crate::cluster::Cluster;
 use crate::cluster::wire::message::Propose;
 use crate::raft::entries::MESSAGE_BYTES;
-use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome, decodes_fingerprints};
+use crate::rsm::{SESSION_SPAN, SESSION_WINDOW, SessionOutcome};
 use crate::transport::QueueState;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::ids::{Index, NodeInstance, Term, Time};
@@ -546,11 +546,6 @@ impl<T> Commands<T> {
             if command.content.feature_level() > level {
                 self.waits_for_level = true;
                 break;
-            }
-            if !decodes_fingerprints(level)
-                && let CommandBody::Draft { buf } = &mut command.content.body
-            {
-                buf.set_fingerprint(None);
             }
             let retry = command.may_have_taken_effect;
             let step = previous.map_or(0, |it| seq - it);
