@@ -132,8 +132,9 @@ impl Watcher {
                 return Ok(Some(all));
             };
             if since == 0 { check_read_time() } else { check_watch_time() }?;
-            let (map, prefix, pinned_at) =
-                (self.map.clone(), prefix.clone(), pinned_at.or(Some(0)));
+            let map = self.map.clone();
+            let prefix = prefix.clone();
+            let pinned_at = pinned_at.unwrap_or(0);
             let query = Query::Changes { map, prefix, after, base, pinned_at };
             let Some(next) = requester.try_ask(&query).await? else { return Ok(Some(all)) };
             page = next;
@@ -146,7 +147,7 @@ impl Watcher {
         let query = match &self.keys {
             WatchedKeys::One(key) => Query::KeyChanges { map, key: key.clone(), after, base },
             WatchedKeys::Prefix(prefix) => {
-                Query::Changes { map, prefix: prefix.clone(), after, base, pinned_at: Some(0) }
+                Query::Changes { map, prefix: prefix.clone(), after, base, pinned_at: 0 }
             }
         };
         if after == 0 {

@@ -217,8 +217,7 @@ pub struct Job<J> {
 }
 
 impl<J> Job<J> {
-    /// Returns the id that its push has returned, which is the same in each attempt. It is `None` only if
-    /// the node still runs Kontiki 0.2.
+    /// Returns the id that its push has returned, which is the same in each attempt. It is never `None`.
     pub fn id(&self) -> Option<u64> {
         self.id
     }

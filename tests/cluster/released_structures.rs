@@ -1,4 +1,4 @@
-//! The commands, queries, snapshots and directories of the shared structures keep their meaning.
+//! The commands, snapshots and directories of the shared structures keep their meaning.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,6 +19,22 @@ use crate::shared::Sum;
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
+/// Answers a query of format 2, which a script contains. Nodes only read format 3.
+fn ask(state: &Shared, old_query: &Value) -> Value {
+    let kind = old_query["kontiki.shared"][1].as_str().unwrap();
+    let mut fields = old_query["kontiki.shared"][2].clone();
+    if kind == "changes" {
+        fields["pinned_at"] = json!(0);
+    }
+    let mut answer = state.on_query(&json!({ "kontiki.shared": [3, { kind: fields }] })).unwrap();
+    if kind == "list" {
+        for structure in answer[0]["structures"].as_array_mut().unwrap() {
+            structure.as_object_mut().unwrap().remove("bytes");
+        }
+    }
+    answer
+}
+
 /// Applies the lines of a script. Returns the state, and the script with the actual results.
 fn replay(script: &str) -> (Shared, String) {
     let (mut state, mut results) = (Shared::default(), String::new());
@@ -33,7 +49,7 @@ fn replay(script: &str) -> (Shared, String) {
                 Replicated::on_liveness_change(&mut state, member, Liveness::new(false, 1));
             }
             Some(("ask", query)) => {
-                let mut answer = state.on_query(&query.parse().unwrap()).unwrap();
+                let mut answer = ask(&state, &query.parse().unwrap());
                 answer.sort_all_objects();
                 results += &format!(" => {answer}");
             }
@@ -70,6 +86,13 @@ fn the_commands_and_snapshots_of_version_1_keep_their_meaning() {
     assert!(<Shared as Replicated>::Command::decode(named).is_err(), "an old node would stop");
     let newer = Shared::default().restore(snapshot.replacen("[1,", "[4,", 1).as_bytes());
     assert!(newer.unwrap_err().to_string().contains("not version 4"));
+}
+
+#[test]
+fn a_query_of_an_old_client_names_the_remedy() {
+    let query = json!({ "kontiki.shared": [1, "get", ["map", "key"]] });
+    let error = Shared::default().on_query(&query).unwrap_err().to_string();
+    assert!(error.contains("not version 1; use the same release"), "{error}");
 }
 
 fn sample(name: &str) -> PathBuf {

@@ -266,7 +266,8 @@ impl StateMachine for Checks {
 }
 
 fn watch_of(key: &str) -> Request {
-    let query = json!({ "kontiki.shared": [1, "changes", ["map", key, 1, 0]] });
+    let fields = json!({ "map": "map", "key": key, "after": 1, "base": 0 });
+    let query = json!({ "kontiki.shared": [3, { "key_changes": fields }] });
     Request::watch(&query).within(TIMEOUT)
 }
 

@@ -5,7 +5,7 @@ use serde_json::{Value, from_value, json};
 
 use crate::history::{CallId, History};
 use crate::operations::{Answer, Object, Operation, Outcome, Step, counter_name, map_and_key};
-use crate::simulator::{Load, request, seeds, simulate};
+use crate::simulator::{Load, query, request, seeds, simulate};
 
 #[derive(Default)]
 struct Clients {
@@ -22,7 +22,10 @@ impl Clients {
         };
         let counter = |counter| counter_name(object, counter);
         let request = match &operation {
-            Operation::Get { key } => request(1, "get", json!(map_and_key(object, *key))),
+            Operation::Get { key } => {
+                let (map, key) = map_and_key(object, *key);
+                query("get", json!({ "map": map, "key": key }))
+            }
             Operation::Put { key, value } => write(*key, Some(*value), None),
             Operation::CompareAndSet { key, expected, value } => {
                 write(*key, Some(*value), expected.or(Some(0)).filter(|_| !self.ignores_versions))
@@ -31,7 +34,7 @@ impl Clients {
             Operation::Add { counter: it, amount } => {
                 request(1, "add", json!([counter(*it), amount]))
             }
-            Operation::GetSum { counter: it } => request(1, "counter", json!([counter(*it)])),
+            Operation::GetSum { counter: it } => query("counter", json!({ "name": counter(*it) })),
             Operation::Transaction { conditions, steps } => {
                 let versions = Vec::from_iter(conditions.iter().map(|&(key, version)| {
                     let (map, key) = map_and_key(object, key);

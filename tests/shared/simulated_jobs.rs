@@ -10,7 +10,7 @@ use kontiki::sim::SimRng;
 use serde_json::{Value, json};
 
 use crate::operations::Outcome;
-use crate::simulator::{Load, request, seeds, simulate};
+use crate::simulator::{Load, query, request, seeds, simulate};
 
 #[derive(Clone, Copy)]
 struct Claim {
@@ -121,11 +121,11 @@ impl Load for Workers {
 
     fn query(&mut self, rng: &mut SimRng) -> (Call, Value) {
         if let Some((claim, ticket)) = self.waiting.pop() {
-            let query = request(2, "claim", json!({ "id": [0, claim.id], "ticket": ticket }));
+            let query = query("claim", json!({ "id": [0, claim.id], "ticket": ticket }));
             return (Call::AskForGrant(claim), query);
         }
         let job = rng.between(0, self.last_job);
-        let query = request(1, "counter", json!([job.to_string()]));
+        let query = query("counter", json!({ "name": job.to_string() }));
         (Call::Count { job, was_done: self.done.contains(&job) }, query)
     }
 

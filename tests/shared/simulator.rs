@@ -32,9 +32,14 @@ pub trait Load: Default + 'static {
     fn on_outcome(&mut self, call: Self::Call, outcome: Outcome<Value>);
 }
 
-/// Returns a command or a query in this format.
+/// Returns a command in an old format. The simulator sends only JSON, which format 3 is not.
 pub fn request(format: u64, kind: &str, arguments: Value) -> Value {
     json!({ "kontiki.shared": [format, kind, arguments] })
+}
+
+/// Returns a query in the current format.
+pub fn query(kind: &str, fields: Value) -> Value {
+    json!({ "kontiki.shared": [3, { kind: fields }] })
 }
 
 struct Recorder<L: Load> {

@@ -9,7 +9,7 @@ use crate::client::extension::Internal;
 use crate::shared::legacy::{self, OldFormat};
 use crate::{BoxError, Codec, Request};
 
-use super::{Action, Answer, ClaimState, NAME, Query, Refusal, VERSION};
+use super::{Action, Answer, NAME, Query, Refusal, VERSION};
 
 /// The start of a command. It is JSON, so that `Combined` and every release recognize it.
 const HEADER: &[u8] = br#"{"kontiki.shared":[3]}"#;
@@ -62,10 +62,16 @@ impl Query {
         if may_wait { Request::watch(&self.envelope()) } else { Request::query(&self.envelope()) }
     }
 
-    pub fn decode(json: &Value) -> Result<(Query, Option<OldFormat>), BoxError> {
-        match &json[NAME] {
-            content if content[0] == VERSION => Ok((Query::deserialize(&content[1])?, None)),
-            _ => legacy::read_query(json).map(|(query, format)| (query, Some(format))),
+    pub fn decode(json: &Value) -> Result<Query, BoxError> {
+        let content = &json[NAME];
+        match content[0].as_u64() {
+            Some(VERSION) => Ok(Query::deserialize(&content[1])?),
+            Some(version) => Err(format!(
+                "this node answers queries of {NAME} in version {VERSION}, not version {version}; \
+                 use the same release of Kontiki for the client and the node"
+            )
+            .into()),
+            None => Err(format!("expected an object with a list under the key {NAME:?}").into()),
         }
     }
 }
@@ -81,7 +87,7 @@ impl EncodedReply {
     ) -> EncodedReply {
         EncodedReply(match old_format {
             Some(format) => legacy::write_reply(result, format),
-            None => to_output(&result, result.as_ref().ok()),
+            None => to_output(&result),
         })
     }
 }
@@ -108,15 +114,9 @@ impl Codec for EncodedReply {
     }
 }
 
-/// Encodes a value that contains this answer. A granted job has the names of its fields, because a client
-/// of 0.2.0 skips an unknown name, but refuses a further field without one.
-pub fn to_output(value: &impl Serialize, answer: Option<&Answer>) -> Output {
-    let bytes = match answer {
-        Some(Answer::Claim(Some(ClaimState { job_id: Some(_), .. }))) => {
-            rmp_serde::to_vec_named(value)
-        }
-        _ => rmp_serde::to_vec(value),
-    };
+/// Encodes a reply or an answer.
+pub fn to_output(value: &impl Serialize) -> Output {
+    let bytes = rmp_serde::to_vec(value);
     bytes.map_or_else(|error| Output::Error(error.to_string()), |it| Output::Bytes(it.into()))
 }
 

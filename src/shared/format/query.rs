@@ -13,8 +13,8 @@ pub enum Query {
     Get { map: Text, key: Text },
     /// Waits for a `Page` of the changes after the version `after`. The client knows of no key that
     /// was removed up to the version `base`. If both are 0, it gets all keys. `pinned_at` comes from
-    /// the previous page, or is 0. Without it, the node keeps no pages.
-    Changes { map: Text, prefix: Text, after: u64, base: u64, pinned_at: Option<u64> },
+    /// the previous page, or is 0.
+    Changes { map: Text, prefix: Text, after: u64, base: u64, pinned_at: u64 },
     /// Like `Changes`, for one key.
     KeyChanges { map: Text, key: Text, after: u64, base: u64 },
     /// Returns the number of keys.
@@ -47,8 +47,6 @@ pub enum Query {
     TimesLeft { map: Text, prefix: Text, first: Text },
     /// Returns the next `Listing`.
     List { after: Option<(StructureKind, Text)> },
-    /// Never has an answer. Only clients of an earlier release send it, as a timer.
-    Pause,
 }
 
 /// The result of a command or a query. It is written without its kind, which the client knows.
@@ -84,7 +82,7 @@ pub struct ClaimState {
     pub attempts: u32,
     /// The time that the owner of a lock must wait for the former one.
     pub delay_ms: u64,
-    /// Nodes of 0.2.0 do not send it.
+    /// `None` unless a job is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job_id: Option<u64>,
 }

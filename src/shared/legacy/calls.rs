@@ -1,12 +1,11 @@
-//! Reads commands and queries of the old formats, and writes their results.
+//! Reads commands of the old formats, and writes their replies. A replay must return the same replies,
+//! because snapshots store them, and a state machine that wraps `Shared` can depend on them.
 
 use serde_json::{Map, Value, from_value, json};
 
 use crate::BoxError;
 use crate::client::Output;
-use crate::shared::format::{
-    Action, Answer, ClaimState, End, Fate, KeptBy, Query, Refusal, Target,
-};
+use crate::shared::format::{Action, Answer, ClaimState, End, Fate, KeptBy, Refusal, Target};
 use crate::shared::format::{NAME, check_version};
 
 use super::OldFormat::{self, One, Two};
@@ -64,29 +63,7 @@ pub fn read_command(bytes: &[u8]) -> Result<(Action, OldFormat), BoxError> {
     Ok((action, format))
 }
 
-pub fn read_query(json: &Value) -> Result<(Query, OldFormat), BoxError> {
-    let (format, kind, arguments) = parts_of(json.clone())?;
-    let query = match (format, &*kind) {
-        (One, "get") => from_value(arguments).map(|(map, key)| Query::Get { map, key })?,
-        (One, "changes") => match from_value(arguments)? {
-            (map, Some(key), after, base) => Query::KeyChanges { map, key, after, base },
-            (map, None, after, base) => {
-                Query::Changes { map, prefix: "".into(), after, base, pinned_at: None }
-            }
-        },
-        (One, "counter") => from_value(arguments).map(|(name,)| Query::Counter { name })?,
-        (One, "length") => from_value(arguments).map(|(queue,)| Query::Length { queue })?,
-        (One, "claim") => {
-            from_value(arguments).map(|(id, ticket, ())| Query::Claim { id, ticket })?
-        }
-        (One, "pause") => Query::Pause,
-        (One, _) => return Err(format!("{NAME} has no query {kind:?} in this version").into()),
-        (Two, _) => from_value(json!({ kind: arguments }))?,
-    };
-    Ok((query, format))
-}
-
-pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
+fn write_answer(answer: Answer, format: OldFormat) -> Value {
     let exists = |fate: &Fate| *fate == Fate::Exists(true);
     match (format, answer) {
         (_, Answer::Fate(fate)) => json!(exists(&fate)),
@@ -94,18 +71,7 @@ pub fn write_answer(answer: Answer, format: OldFormat) -> Value {
         (Two, Answer::Fates(fates)) => fates.iter().map(exists).collect(),
         (One, Answer::Claim(state)) => json!(state.map(|it| (it.ticket, it.token, it.job))),
         (Two, Answer::Claim(state)) => json!(state.map(|it| ClaimState { job_id: None, ..it })),
-        (One, Answer::Page(page)) => {
-            let items =
-                Vec::from_iter(page.items.iter().map(|it| (&it.key, it.version, &it.value)));
-            json!((page.is_reset, page.after, page.base, page.has_more, items))
-        }
         (_, Answer::Outcome(outcome)) => to_pair(json!(outcome)),
-        (_, Answer::Listing(listing)) => {
-            let mut listing = json!(listing);
-            let structures = listing["structures"].as_array_mut().into_iter().flatten();
-            structures.filter_map(Value::as_object_mut).for_each(|it| _ = it.remove("bytes"));
-            listing
-        }
         (_, answer) => json!(answer),
     }
 }
@@ -115,7 +81,7 @@ pub fn write_reply(result: Result<Answer, Refusal>, format: OldFormat) -> Output
     Output::from_reply(&result).unwrap_or_else(|error| Output::Error(error.to_string()))
 }
 
-/// Returns the format, the kind and the arguments of a message.
+/// Returns the format, the kind and the arguments of a command.
 fn parts_of(mut message: Value) -> Result<(OldFormat, String, Value), BoxError> {
     let content = message.get_mut(NAME).map(Value::take).unwrap_or_default();
     let no_list = || format!("expected an object with a list under the key {NAME:?}");

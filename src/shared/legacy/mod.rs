@@ -1,15 +1,14 @@
-//! Formats 1 and 2, which stored logs and snapshots contain. A remote client of 0.2.0 also sends
-//! them until it knows the feature level. No other module knows them.
+//! Formats 1 and 2, which stored logs and snapshots contain. No other module knows them.
 //!
 //! ```text
-//!   command, query   {"kontiki.shared":[1, KIND, [ARGUMENT, ...]]}
+//!   command          {"kontiki.shared":[1, KIND, [ARGUMENT, ...]]}
 //!                    {"kontiki.shared":[2, KIND, {NAME: ARGUMENT, ...}]}
 //!   nested enum      [KIND, {NAME: FIELD, ...}]
 //!   reply            {"Ok": ANSWER} or {"Err": [REASON, TEXT]}
 //! ```
 //!
-//! Format 2 has only added kinds, so each call has one of the two formats. A value is a string that
-//! contains its JSON. `calls` reads commands and queries, and writes their results. `snapshot`
+//! Format 2 has only added kinds, so each command has one of the two formats. A value is a string that
+//! contains its JSON. `calls` reads commands, and writes their replies. `snapshot`
 //! converts the state. This file has the rules for applying the commands.
 
 mod calls;
@@ -17,7 +16,7 @@ mod snapshot;
 
 use super::format::{Action, KeptBy, LEVEL, Refusal};
 
-pub(super) use self::calls::{read_command, read_query, write_answer, write_reply};
+pub(super) use self::calls::{read_command, write_reply};
 pub(super) use self::snapshot::{read_snapshot, write_snapshot};
 
 /// The feature level at which all members read format 2, and write ticks on request.

@@ -22,8 +22,8 @@ pub struct Record {
     /// The first version of the key, if it has changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<u64>,
-    /// The random place of a process among those that get a shard more than the others. Processes of
-    /// 0.2.0 have none, and go by age. So all do while one of them takes part.
+    /// The random place of a process among those that get a shard more than the others. A key that
+    /// 0.2.0 has stored has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub order: Option<u64>,
 }
@@ -99,8 +99,7 @@ impl Division {
     pub fn share(&self, count: u32, since: u64) -> Option<Share> {
         let mut seats = Vec::from_iter(self.seats.values().filter(|it| it.count == count));
         // By age, the same processes would get the remainders of all names.
-        let has_orders = seats.iter().all(|seat| seat.order.is_some());
-        seats.sort_by_key(|seat| (seat.order.filter(|_| has_orders), seat.since));
+        seats.sort_by_key(|seat| (seat.order, seat.since));
         let rank = seats.iter().position(|seat| seat.since == Some(since))?;
         let limits = Vec::from_iter(seats.iter().map(|seat| seat.limit.unwrap_or(count)));
         Some(Share { size: share_size(count, &limits, rank), rank: (rank, seats.len()) })
@@ -146,17 +145,14 @@ mod tests {
         }
     }
 
-    /// A process of 0.2.0 has no order, and computes its share by age.
     #[test]
-    fn the_remainder_goes_by_order_unless_an_old_process_takes_part() {
-        for (last_order, expected) in [(Some(1), [0, 0, 1, 1]), (None, [1, 1, 0, 0])] {
-            let mut division = Division::default();
-            for (since, order) in (1..).zip([Some(9), Some(8), Some(2), last_order]) {
-                let record = Record { count: 2, limit: None, since: Some(since), order };
-                division.seats.insert(seat_key(since), record);
-            }
-            assert_eq!([1, 2, 3, 4].map(|since| division.share(2, since).unwrap().size), expected);
+    fn the_remainder_goes_by_order() {
+        let mut division = Division::default();
+        for (since, order) in (1..).zip([9, 8, 2, 1]) {
+            let record = Record { count: 2, limit: None, since: Some(since), order: Some(order) };
+            division.seats.insert(seat_key(since), record);
         }
+        assert_eq!([1, 2, 3, 4].map(|since| division.share(2, since).unwrap().size), [0, 0, 1, 1]);
     }
 
     #[test]

@@ -31,7 +31,6 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::client::Output;
 use crate::client::extension::{Internal, ReadResult};
 use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Topic, Watch};
 
@@ -477,17 +476,12 @@ impl Replicated for Shared {
     }
 
     fn on_read(&self, query: &Value, may_wait: bool, _: Internal) -> ReadResult {
-        let (query, old_format) = Query::decode(query)?;
+        let query = Query::decode(query)?;
         let answer = match self.read(query, !may_wait) {
             Err(topic) if may_wait => return Ok(Err(topic)),
             answer => answer.ok(),
         };
-        Ok(Ok(match old_format {
-            Some(format) => Output::Json(
-                answer.into_iter().map(|it| legacy::write_answer(it, format)).collect(),
-            ),
-            None => format::to_output(&answer.as_slice(), answer.as_ref()),
-        }))
+        Ok(Ok(format::to_output(&answer.as_slice())))
     }
 
     fn on_new_cluster(&mut self, _: Internal) {

@@ -79,7 +79,7 @@ fn a_pinned_read_keeps_its_version_and_continues_without_its_pin() {
     };
     let page = |state: &Shared, last: Option<&Page>| {
         let (after, base, pinned_at) =
-            last.map_or((0, 0, Some(0)), |it| (it.after, it.base, it.pinned_at));
+            last.map_or((0, 0, 0), |it| (it.after, it.base, it.pinned_at.unwrap_or(0)));
         let query = Query::Changes { map: "m".into(), prefix: "".into(), after, base, pinned_at };
         let Ok(Answer::Page(page)) = state.read(query, true) else { panic!("no page") };
         page
@@ -171,7 +171,7 @@ fn a_watcher_follows_writes_between_its_pages() {
 fn a_node_that_is_behind_its_client_lets_a_watch_wait() {
     let id = (0, 1);
     for query in [
-        Query::Changes { map: "m".into(), prefix: "".into(), after: 9, base: 0, pinned_at: None },
+        Query::Changes { map: "m".into(), prefix: "".into(), after: 9, base: 0, pinned_at: 0 },
         Query::KeyChanges { map: "m".into(), key: "k".into(), after: 9, base: 0 },
         Query::Claim { id, ticket: 9 },
         Query::Delay { lock: "a".into(), token: 9, known_ms: None },
@@ -603,23 +603,18 @@ fn a_large_removal_has_the_same_result_as_single_ones() {
     }
 }
 
+/// Nodes of 0.3.0 send the names of the fields.
 #[test]
-fn a_client_of_the_last_release_reads_the_grant_of_a_job() {
-    #[derive(serde::Deserialize)]
-    #[allow(dead_code)]
-    struct Released {
-        ticket: u64,
-        token: Option<u64>,
-        job: Option<String>,
-        attempts: u32,
-        delay_ms: u64,
-    }
+fn a_client_reads_the_grant_of_a_job_with_and_without_names() {
     let mut state = Shared::default();
     run(&mut state, Action::Push { queue: "a".into(), job: "7".into() }).unwrap();
     claim(&mut state, 1, false, LEASE).unwrap();
-    let reply = EncodedReply::new(Ok(Answer::Claim(state.claim_state((0, 1)))), None);
-    let grant: Option<Released> = format::parse_reply(&reply.0).unwrap().unwrap();
-    assert_eq!(grant.unwrap().job.as_deref(), Some("7"));
+    let grant = state.claim_state((0, 1));
+    let reply = Ok::<_, Refusal>(Answer::Claim(grant.clone()));
+    let named = crate::client::Output::Bytes(rmp_serde::to_vec_named(&reply).unwrap().into());
+    for output in [named, format::to_output(&reply)] {
+        assert_eq!(format::parse_reply(&output).unwrap(), Ok(grant.clone()));
+    }
 }
 
 #[test]

@@ -173,10 +173,10 @@ impl Process {
             let is_command = matches!(request, Request::Command(_) | Request::Urgent(_));
             let reply = match self.take_reply(&mailbox) {
                 Some(reply) if reply == refusal::OLD_SESSION => {
-                    Ok(to_output(&Err::<(), _>((refusal::OLD_SESSION, "")), None))
+                    Ok(to_output(&Err::<(), _>((refusal::OLD_SESSION, ""))))
                 }
-                Some(reply) if is_command => Ok(to_output(&Ok::<_, Refusal>(reply), None)),
-                Some(answer) => Ok(to_output(&answer, None)),
+                Some(reply) if is_command => Ok(to_output(&Ok::<_, Refusal>(reply))),
+                Some(answer) => Ok(to_output(&answer)),
                 None if now < ends_at => continue,
                 None if is_command => Err(RequestError::Unknown.into()),
                 None => Err(RequestError::Unavailable { reason: String::new() }.into()),
