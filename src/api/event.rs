@@ -103,7 +103,7 @@ pub enum Event {
         /// The [tags](crate::Config::tags) of the member.
         tags: BTreeMap<String, String>,
     },
-    /// A member has received its tags after it came up: a leader of an earlier release can omit them.
+    /// A member has received its tags after it came up. Only the log of an earlier release has this case.
     #[non_exhaustive]
     MemberTags {
         /// Name of the node that reports the change.

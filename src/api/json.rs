@@ -45,7 +45,6 @@ struct StatusJson {
     #[serde(rename = "election_in_seconds", with = "seconds")]
     election_in: Option<Duration>,
     program_version: u32,
-    #[serde(default)]
     feature_level: u32,
     pending_requests: usize,
     #[serde(skip)]
@@ -122,12 +121,7 @@ impl Status {
     /// Reads the result of `to_remote_json`. Returns `None` if it is invalid.
     pub(crate) fn from_remote_json(json: &Value) -> Option<Status> {
         let details = StatusDetails::deserialize(json).ok()?;
-        let mut status = Status { details, ..StatusJson::deserialize(&json["public"]).ok()? };
-        // During a rolling upgrade, nodes of feature level 4 report only the index.
-        for liveness in status.members.iter_mut().filter_map(|member| member.liveness.as_mut()) {
-            liveness.token = liveness.token.max(liveness.index);
-        }
-        Some(status)
+        Some(Status { details, ..StatusJson::deserialize(&json["public"]).ok()? })
     }
 }
 
@@ -162,14 +156,15 @@ impl RequestError {
 mod tests {
     use super::*;
 
-    /// A status in the form in which a node of release bf8b7c41 sends it.
+    /// A status in the form in which a node of release 0.3.0 sends it.
     fn released_status() -> Value {
         json!({
             "public": {
                 "node": "a", "role": "pre-candidate", "term": 2, "leader": null,
                 "members": [{
                     "name": "b", "address": "b.example:7", "role": "promoting-learner",
-                    "node_id": "18446744073709551615", "liveness": {"up": true, "index": 3},
+                    "node_id": "18446744073709551615",
+                    "liveness": {"up": true, "index": 3, "token": 15},
                     "tags": {"zone": "x"}, "heard_ago_seconds": 0.25, "suspected": true,
                     "lag_entries": 4, "round_trip_seconds": null,
                 }],
@@ -177,7 +172,7 @@ mod tests {
                 "waiting_for": ["c"], "voted_for": "b", "commit_index": 7,
                 "commit_stalled_for_seconds": 2.5, "applied_index": 8, "state_age_seconds": 3.5,
                 "last_index": 9, "election_in_seconds": 0.125, "program_version": 10,
-                "feature_level": 4, "pending_requests": 11,
+                "feature_level": 5, "pending_requests": 11,
                 "health": {"kind": "failed", "reason": "no disk", "message": "failed: no disk"},
                 "has_rejoined": false, "version_blockers": [], "shared_bytes": null,
                 "failure_tolerance": null, "different_states": 1,
@@ -192,9 +187,7 @@ mod tests {
     #[test]
     fn a_status_has_the_json_of_the_release() {
         let status = Status::from_remote_json(&released_status()).expect("a valid status");
-        let mut expected = released_status();
-        expected["public"]["members"][0]["liveness"]["token"] = json!(3);
-        assert_eq!(status.to_remote_json(), expected);
+        assert_eq!(status.to_remote_json(), released_status());
     }
 
     #[test]

@@ -236,8 +236,8 @@ pub trait StateMachine: Any + Send {
     }
 
     /// Called with the [tags](crate::Config::tags) of a member that has any, just before it is
-    /// reported as up. They last until it is down. If a leader of an earlier release has omitted
-    /// them, the call follows later. The rules of
+    /// reported as up. They last until it is down. In the log of an earlier release, the call
+    /// can follow later. The rules of
     /// [`on_liveness_change`](StateMachine::on_liveness_change) apply. Does nothing by default.
     fn on_member_tags(&mut self, member: &str, tags: &BTreeMap<String, String>) {
         let _ = (member, tags);

@@ -192,9 +192,8 @@ impl Detector {
         if cx.config.tags.is_empty() || now < self.tags_due_at {
             return;
         }
-        let has_tags = !self.liveness.table.tags(&cx.config.own.name).is_empty();
         if let Some(leader) = cx.raft.leader()
-            && !(has_tags && self.fencing_token(cx).is_some())
+            && self.fencing_token(cx).is_none()
         {
             self.tags_due_at = now.plus(TAGS_INTERVAL_US);
             cx.send(leader, Message::Tags(cx.config.tags.clone()));
@@ -347,17 +346,7 @@ impl Detector {
         } else if !assessment.probes.is_empty() {
             cx.raft.send_heartbeats(&assessment.probes, now);
         }
-        let mut entries = assessment.entries;
-        if may_propose {
-            let is_busy = |node_id| {
-                entries.iter().any(|(other, _)| *other == node_id)
-                    || detector.has_proposed(node_id, commit_index)
-            };
-            let late =
-                lacking_tags(cx, &self.liveness.table).filter(|(node_id, _)| !is_busy(*node_id));
-            entries.extend(Vec::from_iter(late));
-        }
-        for (member, entry) in entries {
+        for (member, entry) in assessment.entries {
             if let Some(Ok(index)) =
                 with_tags(cx, entry).map(|it| cx.raft.propose(Payload::Internal(it)))
             {
@@ -400,19 +389,6 @@ fn with_tags(cx: &Context, entry: LivenessEntry) -> Option<InternalEntry> {
         true => Some(InternalEntry::of_liveness(entry, known_tags(cx, entry.instance)?)),
         false => Some(InternalEntry::Liveness(entry)),
     }
-}
-
-/// Returns the entries for the members that are up without their tags (`types::liveness`).
-fn lacking_tags(
-    cx: &Context,
-    table: &LivenessTable,
-) -> impl Iterator<Item = (NodeId, LivenessEntry)> {
-    let untagged = table.iter().filter(|(name, agreed)| agreed.up && table.tags(name).is_empty());
-    untagged.filter_map(|(_, &MemberLiveness { instance, relapses, .. })| {
-        let has_tags = known_tags(cx, instance).is_some_and(|tags| !tags.is_empty());
-        let is_due = has_tags && cx.members()?.is_member(instance.node_id);
-        is_due.then_some((instance.node_id, LivenessEntry::new(instance, true, relapses)))
-    })
 }
 
 /// Announces to the leader that this node stops now. Returns false if no other node leads.
@@ -473,8 +449,6 @@ pub struct FailureDetector {
     probed_at: Option<Time>,
     /// Whether the suspicion of a member waits for confirmation by a majority.
     awaiting_quorum: bool,
-    /// The last entry that adds the tags of the leader itself.
-    own_entry: Index,
 }
 
 /// The health of one member, as seen by the leader.
@@ -580,7 +554,6 @@ impl FailureDetector {
             suspended_at: None,
             probed_at: None,
             awaiting_quorum: false,
-            own_entry: Index(0),
         }
     }
 
@@ -640,15 +613,7 @@ impl FailureDetector {
             assert!(health.proposed.is_none(), "{member} has two uncommitted liveness entries");
             health.proposed = Some(index);
             health.confirming_round = None;
-        } else {
-            self.own_entry = index;
         }
-    }
-
-    /// Returns whether a member, or the leader itself, has an uncommitted liveness entry.
-    fn has_proposed(&self, member: NodeId, commit_index: Index) -> bool {
-        let health = self.members.get(&member);
-        health.map_or(self.own_entry > commit_index, |health| health.proposed.is_some())
     }
 
     /// Returns when the silence of a member started.

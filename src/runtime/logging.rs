@@ -207,7 +207,7 @@ impl<'a> EventLogger<'a> {
         let remedy = match self.config.settings().secret {
             None if self.has_secret => {
                 "This node has the secret of its user. Set the same secret_file on all nodes if they \
-                 run as different users, or \"secret\": false beside nodes of version 0.2"
+                 run as different users"
             }
             _ => "Check that all nodes use the same secret_file",
         };

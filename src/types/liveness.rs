@@ -17,8 +17,8 @@
 //! A change *follows a stop* if the instance that was up before has certainly ended, and is not just
 //! silent: it has announced its stop, or another instance has opened its log.
 //!
-//! An `Up` entry can contain the tags of its member, which last until the member is down. If an
-//! entry of an earlier release lacks them, a second `Up` entry adds them, and keeps the fencing token.
+//! An `Up` entry can contain the tags of its member, which last until the member is down. In the log
+//! of an earlier release, a second `Up` entry can add them. It keeps the fencing token.
 //!
 //! `detector` decides which entries the leader proposes. This module applies them, with the same
 //! result on all nodes.

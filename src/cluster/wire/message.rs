@@ -377,8 +377,6 @@ pub enum ConfChangeError {
     AddressTaken,
     /// Only a voter can become the leader.
     NotAVoter,
-    /// The member is already the leader. Only leaders of an earlier release refuse this request.
-    LeadsAlready,
     /// The member could not be asked in time to take over, and the leader continues.
     NotTakenOver,
     /// The leader has a state machine, and the future voter or leader has none.

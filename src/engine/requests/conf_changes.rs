@@ -200,8 +200,7 @@ fn is_temporary(error: ConfChangeError) -> bool {
         | ConfChangeError::Volatile
         | ConfChangeError::TooMany
         | ConfChangeError::AddressTaken
-        | ConfChangeError::NotAVoter
-        | ConfChangeError::LeadsAlready => false,
+        | ConfChangeError::NotAVoter => false,
     }
 }
 
@@ -254,7 +253,6 @@ fn describe(change: &ConfChange, error: ConfChangeError) -> String {
             format!("another member already has the address {address}")
         }
         ConfChangeError::NotAVoter => format!("{name} is not a voter, and only voters can lead"),
-        ConfChangeError::LeadsAlready => format!("{name} is already the leader"),
         ConfChangeError::NotTakenOver => {
             format!("{name} did not take over in time, so the current leader continues")
         }

@@ -35,7 +35,7 @@
 //!                             2  Transfer   name
 //!   20  ConfChangeReply     n id, 1 has permit, permit if there is one, 1 outcome:
 //!                             0  Done       n index, n term, membership
-//!                             1  Refused    1 reason, as its position in `REFUSAL_REASONS`
+//!                             1  Refused    1 reason, as its number in `REFUSAL_REASONS`
 //!                             2  Permitted  permit
 //!                             3  Unknown
 //!   21  MembershipHint      n index, membership
@@ -121,23 +121,22 @@ const CHANGE_REFUSED: u8 = 1;
 const CHANGE_PERMITTED: u8 = 2;
 const CHANGE_UNKNOWN: u8 = 3;
 
-/// A `ConfChangeOutcome::Refused` is encoded as the position of its reason in this list.
-const REFUSAL_REASONS: [ConfChangeError; 15] = [
-    ConfChangeError::AlreadyMember,
-    ConfChangeError::UnknownName,
-    ConfChangeError::AnotherChange,
-    ConfChangeError::NoVoterLeft,
-    ConfChangeError::NoMajorityLeft,
-    ConfChangeError::Unreachable,
-    ConfChangeError::Foreign,
-    ConfChangeError::TooMany,
-    ConfChangeError::AddressTaken,
-    ConfChangeError::NotAVoter,
-    ConfChangeError::LeadsAlready,
-    ConfChangeError::NotTakenOver,
-    ConfChangeError::OldVersion,
-    ConfChangeError::NoMachine,
-    ConfChangeError::Volatile,
+/// A `ConfChangeOutcome::Refused` is encoded as the number of its reason. Earlier releases have used 10.
+const REFUSAL_REASONS: [(u8, ConfChangeError); 14] = [
+    (0, ConfChangeError::AlreadyMember),
+    (1, ConfChangeError::UnknownName),
+    (2, ConfChangeError::AnotherChange),
+    (3, ConfChangeError::NoVoterLeft),
+    (4, ConfChangeError::NoMajorityLeft),
+    (5, ConfChangeError::Unreachable),
+    (6, ConfChangeError::Foreign),
+    (7, ConfChangeError::TooMany),
+    (8, ConfChangeError::AddressTaken),
+    (9, ConfChangeError::NotAVoter),
+    (11, ConfChangeError::NotTakenOver),
+    (12, ConfChangeError::OldVersion),
+    (13, ConfChangeError::NoMachine),
+    (14, ConfChangeError::Volatile),
 ];
 
 const OUTCOME_MATCHED: u8 = 0;
@@ -507,9 +506,9 @@ fn put_change_outcome(outcome: &ConfChangeOutcome, out: &mut Vec<u8>) {
             put_membership(members, out);
         }
         ConfChangeOutcome::Refused(error) => {
-            let position = REFUSAL_REASONS.iter().position(|reason| reason == error);
-            let position = position.expect("the list contains every reason") as u8;
-            out.extend_from_slice(&[CHANGE_REFUSED, position]);
+            let row = REFUSAL_REASONS.iter().find(|(_, reason)| reason == error);
+            let (number, _) = row.expect("the list contains every reason");
+            out.extend_from_slice(&[CHANGE_REFUSED, *number]);
         }
         ConfChangeOutcome::Permitted(permit) => {
             out.push(CHANGE_PERMITTED);
@@ -527,8 +526,9 @@ fn take_change_outcome(from: &mut Reader<'_>) -> Result<ConfChangeOutcome, Decod
             members: take_membership(from)?,
         }),
         CHANGE_REFUSED => {
-            let error =
-                REFUSAL_REASONS.get(usize::from(from.u8()?)).ok_or(DecodeError::Malformed)?;
+            let number = from.u8()?;
+            let row = REFUSAL_REASONS.iter().find(|(other, _)| *other == number);
+            let (_, error) = row.ok_or(DecodeError::Malformed)?;
             Ok(ConfChangeOutcome::Refused(*error))
         }
         CHANGE_PERMITTED => take_permit(from).map(ConfChangeOutcome::Permitted),
@@ -654,7 +654,7 @@ mod tests {
 
     #[test]
     fn each_reason_for_a_refusal_survives_a_round_trip() {
-        for reason in REFUSAL_REASONS {
+        for (_, reason) in REFUSAL_REASONS {
             let outcome = ConfChangeOutcome::Refused(reason);
             let reply = Message::ConfChangeReply(ConfChangeReply { id: 1, permit: None, outcome });
             assert_eq!(decode_message(&encoded(&reply)), Ok(reply));
