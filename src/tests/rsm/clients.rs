@@ -257,7 +257,6 @@ fn run(limits: &ReplyLimits, actions: &[Action]) -> Node {
         }
         assert_eq!(restored.rsm.digest(), node.rsm.digest());
         assert_eq!(snapshot(&restored.rsm), snapshot(&node.rsm));
-        assert!(level == 3 || snapshot(&node.rsm)[0] <= 8);
     }
     node
 }

@@ -353,8 +353,8 @@ fn restore_or_reject(bytes: &[u8], limits: &ReplyLimits, then: &[(u64, TestEntry
         return false;
     }
     // The state machine is not restored from a snapshot at index 0, so its part may differ.
-    // A snapshot of version 6 is written in the current version.
-    assert!(rsm.applied() == Index(0) || bytes[0] == 6 || snapshot(&rsm) == bytes);
+    // A snapshot of an old version is written in the current version.
+    assert!(rsm.applied() == Index(0) || bytes[0] < 10 || snapshot(&rsm) == bytes);
     for (_, entry) in then {
         assert!(
             rsm.reply_slots() <= 2 * limits.max_replies && rsm.remembered_ids() <= limits.max_ids
