@@ -10,15 +10,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-type Result = std::result::Result<(), Box<dyn Error>>;
+type Result<T = ()> = std::result::Result<T, Box<dyn Error>>;
 
 /// The start of the names of the wheel's special directories.
 const PREFIX: &str = concat!("kontiki_raft-", env!("CARGO_PKG_VERSION"));
+
+/// The environment variable with the path of the program, if build_backend.py has built it.
+const BUILT_PROGRAM: &str = "KONTIKI_BUILT_PROGRAM";
 
 fn main() -> Result {
     for path in ["src", "Cargo.toml", "python/Cargo.lock"] {
         println!("cargo::rerun-if-changed=../{path}");
     }
+    println!("cargo::rerun-if-env-changed={BUILT_PROGRAM}");
     if !cfg!(feature = "program") {
         return Ok(());
     }
@@ -29,7 +33,15 @@ fn main() -> Result {
     {
         link_libgcc()?;
     }
-    build_program(&out, &target)?;
+    let name = if target.contains("windows") { "kontiki.exe" } else { "kontiki" };
+    let program = match env::var_os(BUILT_PROGRAM) {
+        Some(path) => PathBuf::from(path),
+        None => build_program(&out, &target)?.join(name),
+    };
+    // Installers move the files in this directory of a wheel to `bin`.
+    let scripts = out.join(format!("{PREFIX}.data/scripts"));
+    fs::create_dir_all(&scripts)?;
+    fs::copy(program, scripts.join(name))?;
     collect_licences(&out, &target)
 }
 
@@ -43,7 +55,8 @@ fn link_libgcc() -> Result {
     Ok(())
 }
 
-fn build_program(out: &Path, target: &str) -> Result {
+/// Returns the directory of the program.
+fn build_program(out: &Path, target: &str) -> Result<PathBuf> {
     let profile = env::var("PROFILE")?;
     // The running build has locked its own directory. This one is inside it in each layout of Cargo.
     let build = out.ancestors().nth(3).ok_or("OUT_DIR has too few parents")?.join("program");
@@ -62,12 +75,7 @@ fn build_program(out: &Path, target: &str) -> Result {
             format!("cannot build the program kontiki: cargo has ended with {status}").into()
         );
     }
-    // Installers move the files in this directory of a wheel to `bin`.
-    let scripts = out.join(format!("{PREFIX}.data/scripts"));
-    let name = if target.contains("windows") { "kontiki.exe" } else { "kontiki" };
-    fs::create_dir_all(&scripts)?;
-    fs::copy(build.join(target).join(profile).join(name), scripts.join(name))?;
-    Ok(())
+    Ok(build.join(target).join(profile))
 }
 
 /// Copies the licences of all crates that the build uses. The module and the program
