@@ -338,7 +338,9 @@ fn check_commit(
         let majority =
             !history.replacements.is_empty() || nodes.iter().filter(has).count() * 2 > nodes.len();
         let own_term = reached[index].term == facts.term;
-        violations.ensure(&COMMIT_RULE, leads && own_term && majority);
+        // No log of the cluster can have another entry in the place of the bootstrap record.
+        let is_bootstrap_record = index == 0 && reached[index].term == 0;
+        violations.ensure(&COMMIT_RULE, leads && (is_bootstrap_record || own_term && majority));
         committed.extend(new.iter().map(|stamp| (*stamp, facts.term)));
     }
     let beyond = all.iter().filter(|(_, committed)| committed.len() > 1).count();
