@@ -402,7 +402,8 @@ fn stopped_follower_catches_up_with_a_snapshot() {
 fn follower_catches_up_many_entries_with_20_percent_packet_loss() {
     const ENTRIES: u64 = 100_000;
     let call_log = CallLog::default();
-    let keys = json!({"request_timeout_ms": 60_000});
+    // By default, a node pauses between snapshots. A fast leader would then still have all entries.
+    let keys = json!({"request_timeout_ms": 60_000, "snapshot_every": ENTRIES / 10});
     let mut builder = ClusterBuilder::voters(3).relay(21).durable().keys(keys);
     if let Some(addresses) = (0..3).map(|_| common::outer_address()).collect() {
         builder = builder.addresses(addresses);

@@ -422,6 +422,7 @@ impl SimWorld {
         running.enqueue(NodeEvent::Done(Box::new(result)), now);
         if let Some(Ok(pending)) = pending {
             let written = disk.write_snapshot(pending);
+            running.snapshot_errors += u32::from(written.is_err());
             running.enqueue(NodeEvent::SnapshotWritten(Box::new(written)), now);
         }
         let is_traced = self.trace.is_enabled() && applied > before;

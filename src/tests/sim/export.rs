@@ -159,7 +159,7 @@ fn start_and_add(world: &mut SimWorld, first: usize, empty: &[usize]) -> StepRes
     Ok(())
 }
 
-/// Creates a cluster that takes no snapshots, so all logs are complete.
+/// Creates a cluster that compacts no log.
 fn world(seed: u64, faults: Faults) -> SimWorld {
     let simulation = Simulation::new(seed).voters(VOTERS).learners(0).spares(0).disks(true);
     let simulation = simulation.clients(8).fault_phase(Duration::from_secs(1));
@@ -179,7 +179,7 @@ fn world(seed: u64, faults: Faults) -> SimWorld {
     SimWorld::new(scenario, faults, Trace::new(None))
 }
 
-/// Crashes a node, and returns the state on its disk.
+/// Crashes a node, and returns the state on its disk. Its log is complete, so it needs no snapshot.
 fn crash(world: &mut SimWorld, node: usize) -> PersistedState {
     world.crash(node);
     let SimNode { name, node_id, .. } = &world.nodes[node];
@@ -187,7 +187,9 @@ fn crash(world: &mut SimWorld, node: usize) -> PersistedState {
     let image = world.disk_images.get_mut(node_id).expect("each log has a disk");
     disk.clear_faults();
     let started = disk.start(name, *node_id, image).expect("the recovered state is possible");
-    started.expect("the disk is not full")
+    let state = started.expect("the disk is not full");
+    assert_eq!(state.log.base_index(), Index(0), "node{node} has compacted its log");
+    PersistedState { snapshot: None, ..state }
 }
 
 /// Gives a node a new disk with this state.

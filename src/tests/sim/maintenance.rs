@@ -233,8 +233,12 @@ fn check_task(world: &mut SimWorld, task: Task, voter: usize, timeouts: Timeouts
         format!("{task:?} of node{voter} causes {pre_votes} pre-votes and {elections} elections")
     })?;
     for (ticket, (node, error)) in std::mem::take(&mut world.failed_requests) {
-        let is_expected =
-            node == voter && !is_transfer || matches!(error, RequestError::NotFound { .. });
+        // The clients look up unknown ids, and reuse known ones for other commands.
+        let is_answer = match &error {
+            RequestError::Refused { reason } => reason.contains("request id"),
+            error => matches!(error, RequestError::NotFound { .. }),
+        };
+        let is_expected = node == voter && !is_transfer || is_answer;
         check(world, is_expected, || format!("request {ticket} fails at node{node}: {error}"))?;
     }
     for (entry, _) in &world.history.committed_entries()[committed..] {

@@ -375,6 +375,13 @@ fn no_disk_hangs_after_the_faults_have_ended() {
     repeat(with_concentrated_faults(108_694));
 }
 
+/// This seed gave a false alarm. The leader's disk was full for several snapshots, so it had to pause
+/// before it created the one that the learners needed.
+#[test]
+fn a_leader_may_pause_after_snapshots_that_did_not_fit_on_its_disk() {
+    with_concentrated_faults(475).run().expect("no property is violated");
+}
+
 /// This seed gave a false alarm. A member was added during the last requests, and it needed more
 /// than a second to receive a slow snapshot.
 #[test]
