@@ -92,11 +92,12 @@ fn sample_parts() -> Vec<Vec<u8>> {
 }
 
 /// The version of the release from which a rolling upgrade works.
-const PREVIOUS_VERSION: &str = "0.2.0";
+const PREVIOUS_VERSION: &str = "0.3.0";
 
 /// Each line of `tests/released/VERSION/parts.txt` contains a part of a datagram that this version
 /// can send: its bytes and its content. With `UPDATE_GOLDENFILES=1`, the test creates the file of
-/// the current version if it is missing, and updates the texts after a field was renamed.
+/// the current version if it is missing, and updates the texts after a field was renamed. The bytes
+/// of a release never change.
 #[test]
 fn datagrams_of_the_previous_release_can_be_decoded() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
@@ -105,6 +106,7 @@ fn datagrams_of_the_previous_release_can_be_decoded() {
     let updates = env::var_os("UPDATE_GOLDENFILES").is_some();
     if updates && !current.exists() {
         let lines = sample_parts().into_iter().map(|part| HEXLOWER.encode(&part));
+        fs::create_dir_all(current.parent().expect("a directory")).expect("a directory");
         fs::write(&current, Vec::from_iter(lines).join("\n")).expect("a writable directory");
     }
     for path in [previous].into_iter().chain(current.exists().then_some(current)) {
