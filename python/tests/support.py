@@ -10,7 +10,7 @@ from kontiki_raft import Fatal, Replicated, command, query
 NAMES = ["node0", "node1", "node2"]
 # The folder in which `.ci/build-release` has built the latest release.
 RELEASES = os.environ.get("KONTIKI_RELEASES")
-RELEASE = Path(RELEASES, "bf8b7c41") if RELEASES else None
+RELEASE = Path(RELEASES, "911939c0") if RELEASES else None
 
 
 class SoldOut(Exception):
@@ -43,6 +43,29 @@ class Stock(Replicated):
         return self.items
 
 
+class Routes(Replicated):
+    """A state with tuples, sets and keys that are no texts. `tests/released` contains it."""
+
+    def __init__(self):
+        self.stops = {}
+        self.visits = set()
+        self.by_pair = {}
+        self.by_number = {None: (), 0.5: set(), False: {"(set)": [1]}}
+
+    @command
+    def visit(self, name, number):
+        """Returns the number of calls with this name. Fails if a restore has changed a type."""
+        self.stops[name] = self.stops.get(name, ()) + (number,)
+        self.visits.add((name, number))
+        self.by_pair[name, number] = frozenset([name, number])
+        self.by_number.setdefault(number, set()).add(name)
+        return len(self.stops[name])
+
+    @query
+    def describe(self):
+        return described(vars(self))
+
+
 class Users(Replicated):
     def __init__(self):
         self.users = {}
@@ -67,6 +90,17 @@ class Workers(Replicated):
     @command
     def choose(self, names):
         self.chosen = next(iter(set(names)))
+
+
+def described(value):
+    """Shows what `==` ignores: the types, and the order of the keys."""
+    if isinstance(value, dict):
+        return ["dict", *([described(key), described(item)] for key, item in value.items())]
+    if isinstance(value, set | frozenset):
+        return [type(value).__name__, *sorted(map(described, value), key=repr)]
+    if isinstance(value, list | tuple):
+        return [type(value).__name__, *map(described, value)]
+    return repr(value)
 
 
 def free_ports(count):

@@ -1,14 +1,18 @@
-"""The package keeps the names of the latest release, and the data of all releases."""
+"""The names and programs of the latest release keep working, and the data of all releases opens."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from support import RELEASE, Stock
+from support import RELEASE, Routes, Stock, described
 
-from kontiki_raft import Client, Config, RaftNode
+from kontiki_raft import Client, Config, RaftNode, Refused
 
 DATA = Path(__file__).parents[2] / "tests/released"
+PARTS = ["snapshot", "log"]
+needs_release = pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
 
 # Prints each public name with its parameters or its base classes.
 DESCRIBE = """
@@ -46,19 +50,11 @@ DESCRIBE = """
 """
 
 
-@pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
+@needs_release
 def test_each_public_name_and_parameter_of_the_release_exists(spawn):
     children = [spawn(DESCRIBE, RELEASE / "python"), spawn(DESCRIBE)]
     released, current = (json.loads(child.communicate(timeout=60)[0]) for child in children)
     assert "Guard.release" in released
-    # Only the package creates these objects.
-    for name in ["Endless", "Terms"]:
-        del released[f"{name}.__init__"]
-    # The asynchronous classes have taken over these methods.
-    released["AsyncShards.run"] = released.pop("Shards.run_async")
-    for path in list(released):
-        if path.endswith(("__aenter__", "__aexit__", "__aiter__", "__anext__")):
-            released[path if path in current else f"Async{path}"] = released.pop(path)
     assert released.keys() - current.keys() == set()
     for path, old in released.items():
         assert set(old["bases"]) <= set(current[path]["bases"]), path
@@ -73,8 +69,22 @@ def test_each_public_name_and_parameter_of_the_release_exists(spawn):
         assert required[1] <= required[0], path
 
 
+@needs_release
+@pytest.mark.parametrize("file", ["test_manual.py", "test_lite.py"])
+def test_the_programs_of_the_release_work_unchanged(file, tmp_path):
+    """Runs tests of the release with this package. Its `test_manual.py` runs the programs and the
+    fragments of its `docs/python.md`, which is the only document with Python code.
+    """
+    tests = RELEASE / "sources/python/tests" / file
+    # The type checkers are slow, and a stricter annotation does not stop a program.
+    options = ["-k", "not type_checker", "-p", "no:cacheprovider"]
+    command = [sys.executable, "-m", "pytest", *options, tests]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=600)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def create_files(directory, text):
-    """Reads the format of `tests/common/stored_files.rs`."""
+    """Reads the format of `tests/common/stored_files.rs`, without its repetitions."""
     directory.mkdir()
     files = {}
     for first, second in map(str.split, text.splitlines()):
@@ -87,7 +97,7 @@ def create_files(directory, text):
         (directory / name).write_bytes(content)
 
 
-@pytest.mark.parametrize("folder", ["0.1.0/data_86f6c7bd", "0.2.0/level_4"])
+@pytest.mark.parametrize("folder", ["0.1.0/data_86f6c7bd", "0.2.0/level_4", "0.3.0/level_5"])
 def test_a_directory_opens_with_its_ids_and_its_failed_commands(tmp_path, folder):
     """The snapshot and the entries after it each contain a command with an id, and one that has
     raised an exception. Those of 86f6c7bd also contain a command that the class does not have.
@@ -96,13 +106,35 @@ def test_a_directory_opens_with_its_ids_and_its_failed_commands(tmp_path, folder
     config = Config.local(["node0"]).replace(data_dir=tmp_path, request_timeout_ms=40_000)
     for start in [1, 2]:
         with RaftNode(config, "node0", Stock) as node:
-            for part in ["snapshot", "log"]:
+            for part in PARTS:
                 assert Client(node, request_id=part).add(part, count=3) == 3
             assert Client(node).add("new") == start
-            if folder.startswith("0.2.0"):
-                # The retry would succeed now, so the error is the stored reply.
-                for part in ["snapshot", "log"]:
+            if not folder.startswith("0.1.0"):
+                for part in PARTS:
+                    with pytest.raises(Refused):
+                        Client(node, request_id=part).add(part, count=4)
+                    # The retry would succeed now, so the error is the stored reply.
                     with pytest.raises(KeyError):
                         Client(node, request_id=f"{part} error").take("new")
             expected = {"snapshot": 2, "padding": 0, "log": 2, "new": start}
             assert Client(node).everything() == expected
+
+
+def test_a_directory_opens_with_its_tuples_sets_and_keys(tmp_path):
+    create_files(tmp_path / "node0", (DATA / "0.3.0/level_5/python_types.txt").read_text())
+    config = Config.local(["node0"]).replace(data_dir=tmp_path, request_timeout_ms=40_000)
+    visits = [("snapshot", 1), ("snapshot", 2), ("log", 1), ("log", 2)]
+    expected = {
+        "stops": {"snapshot": (1, 2), "log": (1, 2)},
+        "visits": set(visits),
+        "by_pair": {visit: frozenset(visit) for visit in visits},
+        "by_number": {None: (), 0.5: set(), False: {"(set)": [1]}, 1: set(PARTS), 2: set(PARTS)},
+    }
+    # The second start restores the snapshot that the first stop has saved.
+    for _ in range(2):
+        with RaftNode(config, "node0", Routes) as node:
+            for part in PARTS:
+                assert Client(node, request_id=part).visit(part, 2) == 2
+                with pytest.raises(Refused):
+                    Client(node, request_id=part).visit(part, 3)
+            assert Client(node).describe() == described(expected)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import NAMES, RELEASE, eventually, free_ports
+from support import NAMES, described, eventually, free_ports
 
 from kontiki_raft import (
     AsyncClient,
@@ -442,17 +442,6 @@ def rich_values():
     }
 
 
-def described(value):
-    """Shows what `==` ignores: the types, and the order of the keys."""
-    if isinstance(value, dict):
-        return ["dict", *([described(key), described(item)] for key, item in value.items())]
-    if isinstance(value, set | frozenset):
-        return [type(value).__name__, *sorted(map(described, value), key=repr)]
-    if isinstance(value, list | tuple):
-        return [type(value).__name__, *map(described, value)]
-    return repr(value)
-
-
 class Rich(Replicated):
     def __init__(self):
         self.initial = {1: ({2},)}
@@ -512,26 +501,6 @@ def test_the_hash_seed_changes_neither_the_digest_nor_the_snapshot(spawn, monkey
 def test_a_state_of_json_types_has_a_snapshot_of_plain_json():
     state = with_attributes(b={"y": [1.5, None], "(set)": True}, a="x")()
     assert state.snapshot() == b'{"count":0,"b":{"y":[1.5,null],"(set)":true},"a":"x"}'
-    # The release writes such a dict as it is.
+    # Version 0.2.0 has written such a dict as it is.
     state.restore(b'{"a":{"(set)":[1]}}')
     assert vars(state) == {"a": {"(set)": [1]}}
-
-
-@pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
-def test_the_release_refuses_a_snapshot_with_keys_tuples_or_sets(spawn, monkeypatch):
-    program = """
-        import sys
-        from kontiki_raft import Replicated
-        for snapshot in sys.argv[1:]:
-            state = Replicated()
-            try:
-                state.restore(snapshot.encode())
-                print(state.snapshot().decode())
-            except TypeError:
-                print("refused")
-    """
-    values = [[{"a": 1}], {1: 2}, [(1,)], {1}, frozenset(), {"(set)": [1]}]
-    snapshots = [with_attributes(value=value)().snapshot().decode() for value in values]
-    monkeypatch.setenv("PYTHONPATH", str(RELEASE / "python"))
-    output, errors = spawn(program, *snapshots).communicate(timeout=60)
-    assert output.splitlines() == [snapshots[0], *["refused"] * 5], errors

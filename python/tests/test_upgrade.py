@@ -1,4 +1,5 @@
-"""A rolling upgrade of nodes with `Shared` from the latest release, with old and new clients.
+"""A rolling upgrade of nodes from the latest release, with old and new clients. The nodes have the
+shared structures, and a class with tuples and sets.
 
 `KONTIKI_RELEASES` is the folder of `.ci/build-release`, and `KONTIKI_PROGRAM` is the program
 `kontiki` of this build.
@@ -13,14 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support import NAMES, RELEASE, eventually, free_ports
+from support import NAMES, RELEASE, Routes, described, eventually, free_ports
 
-from kontiki_raft import Config, RaftNode, Remote, SharedClient
+from kontiki_raft import Client, Config, RaftNode, Remote, SharedClient
 
 pytestmark = pytest.mark.skipif(RELEASE is None, reason="KONTIKI_RELEASES is not set")
 
 BUILDS = ["old", "new"]
-RELEASE_LEVEL = 4
+RELEASE_LEVEL = 5
 # Runs until the test creates the file `end`, or deletes its folder.
 HOLD = "echo $KONTIKI_LOCK_TOKEN > $0; while [ -e $0 ] && [ ! -e end ]; do sleep 0.1; done"
 SECTION = "for step in 1 2; do echo $KONTIKI_LOCK_TOKEN $0 >> sections; sleep 0.01; done"
@@ -35,14 +36,16 @@ class Site:
         self.loops = []
         addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
         nodes = dict(zip(NAMES, addresses, strict=True))
-        config = {"nodes": nodes, "data_dir": "data", "secret": False}
+        config = {"nodes": nodes, "data_dir": "data"}
         config |= {"snapshot_every": 40, "election_timeout_ms": [300, 500]}
         config |= {"max_feature_level": RELEASE_LEVEL}
         # A busy machine must not take the locks of a member.
         config |= {"failure_timeout_ms": 30_000, "request_timeout_ms": 30_000}
         (folder / "cluster.json").write_text(json.dumps(config))
         (folder / "sections").touch()
-        self.shared = SharedClient(Remote(folder / "cluster.json"))
+        remote = Remote(folder / "cluster.json")
+        self.shared = SharedClient(remote)
+        self.routes = Client(remote, Routes)
 
     def spawn(self, name, command, **options):
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
@@ -142,15 +145,14 @@ def start_clients(site):
     return tokens
 
 
-def check_cluster(site, tokens, *, is_mixed=False):
+def check_cluster(site, tokens):
     site.wait_for_each_client()
     for lock, token in tokens.items():
         assert site.shared.lock(lock).owner().token == token, lock
         for build in BUILDS:
             assert site.ask(f"{build}-python", f"try {lock}") == "None", (build, lock)
     for build in BUILDS:
-        # At the level of the release, this build reports no digest, so its nodes stay unchecked.
-        eventually(lambda build=build: are_equal(site, build) or is_mixed)
+        eventually(lambda build=build: are_equal(site, build))
 
 
 def are_equal(site, build):
@@ -177,11 +179,11 @@ def test_old_and_new_clients_keep_their_locks_and_lose_nothing(site):
 
     replace(site, "node0", "new")
     tokens["node0"] = int(site.ask("node0", "hold node0"))
-    check_cluster(site, tokens, is_mixed=True)
+    check_cluster(site, tokens)
     # With `max_feature_level`, a node can return to the release with the files of this build.
     for name, build in [("node1", "new"), ("node2", "new"), ("node1", "old")]:
         replace(site, name, build)
-        check_cluster(site, tokens, is_mixed=True)
+        check_cluster(site, tokens)
 
     config = json.loads((site.folder / "cluster.json").read_text())
     del config["max_feature_level"]
@@ -234,3 +236,13 @@ def test_old_and_new_clients_keep_their_locks_and_lose_nothing(site):
     assert site.shared.map("values")["count"] == count
     assert site.shared.counter("done").get() == count
     assert site.shared.queue("jobs").waiting() == 0
+    check_routes(site, sections[::2])
+
+
+def check_routes(site, sections):
+    """Each Python process has called `visit` in each of its critical sections."""
+    expected = Routes()
+    for token, name in sections:
+        if not name.endswith("program"):
+            expected.visit(name, 1 + int(token) % 7)
+    assert site.routes.describe() == described(vars(expected))

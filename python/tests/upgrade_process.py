@@ -1,8 +1,8 @@
 """A member or a remote client for `test_upgrade.py`: `upgrade_process.py NAME`.
 
 It runs with the package of this build and with that of a release, in the folder of the config. It
-uses the shared structures until the line `finish` or the end of its input. It also answers the
-lines `hold LOCK`, `try LOCK` and `release LOCK`. Any error ends the process.
+uses the shared structures and the class `Routes` until the line `finish` or the end of its input.
+It also answers the lines `hold LOCK`, `try LOCK` and `release LOCK`. Any error ends the process.
 """
 
 import os
@@ -10,22 +10,21 @@ import sys
 import threading
 import traceback
 
-import kontiki_raft
-from kontiki_raft import Config, RaftNode, Remote, Shared, SharedClient
+from support import Routes
+
+from kontiki_raft import Client, Config, RaftNode, Remote, SharedClient
 
 name, config = sys.argv[1], Config("cluster.json")
 if name.startswith("node"):
-    node = RaftNode(config, name, Shared)
+    node = RaftNode(config, name, Routes, shared=True)
     node.start()
     shared = SharedClient(node)
+    routes = Client(node)
 else:
-    shared = SharedClient(Remote(config), lease=10)
+    remote = Remote(config)
+    shared = SharedClient(remote, lease=10)
+    routes = Client(remote, Routes)
 is_ending = threading.Event()
-
-
-def result(call):
-    """In the release, `SharedClient` returns a `Pending`."""
-    return call if hasattr(kontiki_raft, "AsyncSharedClient") else call.wait()
 
 
 def record(token):
@@ -40,10 +39,12 @@ def work():
             with shared.lock("work") as guard:
                 record(guard.token)
                 values["count"] = values.get("count", 0) + 1
+                # Few different numbers keep the frequent snapshots small.
+                routes.visit(name, 1 + guard.token % 7)
                 record(guard.token)
-            result(queue.push(name))
-            with result(queue.take()):
-                result(shared.counter("done").add())
+            queue.push(name)
+            with queue.take():
+                shared.counter("done").add()
     except BaseException:
         traceback.print_exc()
         os._exit(1)
@@ -60,12 +61,12 @@ guards = {}
 for line in sys.stdin:
     action, _, lock = line.strip().partition(" ")
     if action == "hold":
-        guards[lock] = result(shared.lock(lock).acquire())
+        guards[lock] = shared.lock(lock).acquire()
         print(guards[lock].token, flush=True)
     elif action == "try":
-        print(result(shared.lock(lock).try_acquire()), flush=True)
+        print(shared.lock(lock).try_acquire(), flush=True)
     elif action == "release":
-        print(result(guards.pop(lock).release()), flush=True)
+        print(guards.pop(lock).release(), flush=True)
     else:
         print(finish(), flush=True)
 finish()

@@ -19,7 +19,7 @@ mod memory;
 #[cfg(feature = "shared")]
 mod participant;
 #[cfg(feature = "shared")]
-#[path = "../released/0.2.0/peer.rs"]
+#[path = "../released/0.3.0/peer.rs"]
 mod peer;
 #[cfg(feature = "shared")]
 mod scripts;

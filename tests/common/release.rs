@@ -9,7 +9,7 @@ use kontiki::{Config, RaftNode, Request};
 use super::skipped::skipped;
 
 /// The highest feature level of the release.
-pub const RELEASE_LEVEL: u32 = 4;
+pub const RELEASE_LEVEL: u32 = 5;
 
 /// The highest feature level of this build, at which a new cluster starts.
 pub static HIGHEST_LEVEL: LazyLock<u32> = LazyLock::new(|| {
@@ -29,5 +29,5 @@ pub fn released(name: &str) -> Option<PathBuf> {
         skipped(&format!("{test} with the latest release, because KONTIKI_RELEASES is not set"));
         return None;
     };
-    Some(PathBuf::from(folder).join("bf8b7c41").join(name))
+    Some(PathBuf::from(folder).join("911939c0").join(name))
 }

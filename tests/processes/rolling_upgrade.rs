@@ -56,9 +56,7 @@ impl Upgrade {
         Upgrade::from_program(release, keys)
     }
 
-    fn from_program(program: &Path, mut keys: Value) -> Upgrade {
-        // The changelog has this step for a cluster on loopback.
-        keys.as_object_mut().expect("keys").entry("secret").or_insert(json!(false));
+    fn from_program(program: &Path, keys: Value) -> Upgrade {
         let cluster = Cluster::new(keys).durable();
         let mut nodes = NAMES.map(|name| start(&cluster, name, program));
         nodes[0].ask(":id first \"first\"", "ok ");

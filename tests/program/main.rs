@@ -6,8 +6,8 @@
 mod common;
 
 mod addresses;
-#[path = "../released/0.2.0/commands.rs"]
-mod commands_bf8b7c41;
+#[path = "../released/0.3.0/commands.rs"]
+mod commands_911939c0;
 mod empty_directories;
 mod exact_json;
 mod failures;

@@ -1,4 +1,4 @@
-//! Uses the commands, flags, JSON output and exit codes of the program `kontiki` of release bf8b7c41.
+//! Uses the commands, flags, JSON output and exit codes of the program `kontiki` of release 911939c0.
 //! It passes with that program and with every later one, so never weaken it. Texts for people may
 //! change, and are not checked.
 //!
@@ -10,19 +10,22 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread;
+use std::time::Duration;
 
 use kontiki::shared::{Shared, SharedClient};
-use kontiki::{Config, Entry, Fatal, RaftNode, Replicated};
+use kontiki::{Client, Config, Entry, Fatal, Health, RaftNode, Replicated};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::common::release::released;
+use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL, released};
 use crate::common::stored_files::create_files;
 use crate::common::temp_dir::TempDir;
-use crate::common::{address, until};
+use crate::common::{address, until, until_some};
 
 /// Runs until the test creates the file `end`, or deletes its folder.
 const HOLD: &str = "echo > started; while [ -e started ] && [ ! -e end ]; do sleep 0.02; done";
+/// The command at which `Sum` stops its node.
+const FATAL_AMOUNT: i64 = 13;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Sum(i64);
@@ -32,6 +35,9 @@ impl Replicated for Sum {
     type Reply = i64;
 
     fn apply(&mut self, amount: i64, _: &Entry) -> Result<i64, Fatal> {
+        if amount == FATAL_AMOUNT {
+            return Err(Fatal::new("an unlucky amount"));
+        }
         self.0 += amount;
         Ok(self.0)
     }
@@ -51,6 +57,14 @@ fn sites() -> impl Iterator<Item = Site> {
 impl Site {
     fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
+    }
+
+    /// Changes to this build if the release cannot read the files that the nodes write.
+    fn for_files(mut self) -> Site {
+        if *HIGHEST_LEVEL > RELEASE_LEVEL {
+            self.program = env!("CARGO_BIN_EXE_kontiki").into();
+        }
+        self
     }
 
     fn command(&self, arguments: &str) -> Command {
@@ -164,8 +178,7 @@ fn requests_and_copies() {
         assert_eq!([site.run("query", 0), site.run("query --local 1", 0)], ["5\n"; 2]);
         assert_eq!(site.with_input("query -", "null"), "5\n");
         site.run("compare", 0);
-        // Only this build can read the files of a cluster that it has created.
-        let site = Site { program: env!("CARGO_BIN_EXE_kontiki").into(), ..site };
+        let site = site.for_files();
         site.run("backup backup", 0);
         drop(nodes);
         site.run("export logs/a export --without-state", 0);
@@ -208,6 +221,7 @@ fn status_and_members() {
         assert_includes(member, json!({"name": "a", "role": "voter", "tags": {}}));
         assert_has_keys(member, "address heard_ago_seconds suspected lag_entries");
         assert_has_keys(member, "round_trip_seconds");
+        assert!(member["liveness"]["token"].is_u64(), "{member}");
         assert!(member["node_id"].is_string() && member["liveness"]["index"].is_u64(), "{member}");
 
         site.run("remove b", 0);
@@ -265,11 +279,7 @@ fn locks() {
         assert!(token().expect("a token") < token().expect("a token"));
         lock("job", "exit 7", 7);
         lock("job --lease 60", "kill -KILL $$", 137);
-        // The changelog of 0.3.0 lists this break.
-        site.run(
-            "lock job",
-            if site.program.as_os_str() == env!("CARGO_BIN_EXE_kontiki") { 125 } else { 2 },
-        );
+        site.run("lock job", 125);
         site.run("lock job --lease 60 -- ./cluster.json", 126);
         site.run("lock job --lease 60 -- ./missing", 127);
         thread::scope(|scope| {
@@ -314,7 +324,7 @@ fn queues_owners_and_the_list() {
 
         site.run("owner leader", 4);
         // The lease outlasts the pauses of a busy machine.
-        let lock = shared.lease(std::time::Duration::from_secs(60)).lock("leader");
+        let lock = shared.lease(Duration::from_secs(60)).lock("leader");
         let guard = lock.publishing(&[7]).acquire().wait().expect("a free lock");
         let owner = json!({"token": guard.token(), "label": "member", "value": [7]});
         assert_includes(&site.json("owner leader --json", 0)["owner"], owner);
@@ -362,5 +372,77 @@ fn the_ids_of_jobs_and_the_times_of_locks() {
         assert_eq!(site.run("clear jobs --yes", 0), "1\n");
         site.run("lock job --lease 60 --at-most 0.1 -- sleep 60", 122);
         site.run("lock job --lease 60 --at-least 0.1 --leave-background -- true", 0);
+    }
+}
+
+#[test]
+fn a_cluster_is_created_on_request() {
+    for site in sites() {
+        // Only a node that listens beyond loopback waits for the request.
+        let address = address();
+        let node = json!({"ip": address.ip(), "port": address.port(), "listen": "0.0.0.0"});
+        let config = json!({"nodes": {"a": node}, "secret": "0123456789abcdef".repeat(4)});
+        fs::write(site.path("cluster.json"), config.to_string()).expect("a new file");
+        let _node = site.start("cluster.json", "a");
+        site.run("status", 4);
+        site.run("bootstrap", 0);
+        site.run("bootstrap", 0);
+        assert_eq!(site.run("command 1", 0), "1\n");
+    }
+}
+
+#[test]
+fn a_client_without_a_config_or_a_secret() {
+    for site in sites() {
+        let address = address();
+        let config = json!({"nodes": {"a": address}, "secret": false});
+        fs::write(site.path("node.json"), config.to_string()).expect("a new file");
+        let _node = site.start("node.json", "a");
+        assert_eq!(site.run(&format!("--nodes {address} --no-secret command 1"), 0), "1\n");
+    }
+}
+
+#[test]
+fn a_command_at_which_the_nodes_fail_is_skipped() {
+    for site in sites() {
+        let nodes = site.init(&["a"]);
+        site.run("command 1", 0);
+        Client::<Sum>::new(&nodes[0]).command(FATAL_AMOUNT).wait().expect_err("a failure");
+        let reason = until_some("a failure", || match nodes[0].check_committed_entry().health() {
+            Health::Failed { reason, .. } => Some(reason),
+            _ => None,
+        });
+        drop(nodes);
+        let (_, remedy) = reason.split_once("`kontiki skip DIRECTORY ").expect(&reason);
+        let index: u64 = remedy.split('`').next().and_then(|it| it.parse().ok()).expect(&reason);
+        let site = site.for_files();
+        site.run("inspect logs/a", 4);
+        site.run(&format!("skip logs/a {}", index + 1_000), 1);
+        site.run(&format!("skip logs/a {index}"), 0);
+        let _node = site.start("cluster.json", "a");
+        assert_eq!(site.run("command 2", 0), "3\n");
+    }
+}
+
+#[test]
+fn held_keys_conditional_renewals_and_the_formats_of_imports() {
+    for site in sites() {
+        let nodes = site.init(&["a"]);
+        let shared = SharedClient::new(&nodes[0]).lease(Duration::from_secs(60));
+        let _key = shared.map("services").hold("web", &1).wait().expect("a key");
+        assert_includes(&site.json("get services web", 0), json!({"value": 1, "held": true}));
+
+        let version = site.json("put map a 1", 0);
+        site.run("renew map a --ttl 86400 --if-version 1", 4);
+        site.run(&format!("renew map a --ttl 86400 --if-version {version}"), 0);
+
+        let item = r#"{"key": "YQ==", "value": "ODA="}"#;
+        for (from, key, value) in
+            [("kontiki", "YQ==", "ODA="), ("consul", "YQ==", "80"), ("etcd", "a", "80")]
+        {
+            site.with_input(&format!("import {from} --from {from}"), item);
+            let imported = site.json(&format!("get {from}"), 0);
+            assert_includes(&imported, json!({"key": key, "value": value}));
+        }
     }
 }

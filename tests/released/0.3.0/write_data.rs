@@ -1,36 +1,44 @@
-//! Writes the folder `level_4` with release bf8b7c41. `.ci/build-release` builds it as
-//! `target/released/target/debug/write_data`. The argument is an empty directory.
+//! Writes the folder `level_5` with release 911939c0. `.ci/build-release` builds it as
+//! `target/released/911939c0/write_data`. The argument is an empty directory.
 //!
 //! | file | state machine of `node0` |
 //! |---|---|
 //! | `words.txt` | `Words`, which is stored as JSON |
 //! | `grid.txt` | `Grid`, which needs MessagePack |
 //! | `shared.txt` | `Shared` |
-//! | `combined.txt` | `Shared::with(Words)` |
+//! | `combined.txt` | `Shared::with(Words)`, whose newest segment is a reused file with stale frames |
 //! | `backup.txt` | a backup of `combined.txt` |
+//! | `restored.txt` | a node that has started from this backup, so its fencing tokens have a base |
 //!
 //! Each directory contains the same data twice: with names that start with `snapshot` in its
-//! snapshot, and with names that start with `log` in the entries after it. A backup has no log.
+//! snapshot, and with names that start with `log` in the entries after it. In `backup.txt` and
+//! `restored.txt`, the snapshot contains both.
 //!
 //! Older releases have stored the same data, without the calls of higher feature levels:
 //!
+//! - `0.2.0/level_4` has no reused segment and no `restored.txt`.
 //! - `0.1.1` has a folder for each level. In `level_2_to_3`, the first part was written at level 2,
 //!   and the snapshot after the rise.
 //! - `0.1.0/data_86f6c7bd` has the data of level 2, but its `combined.txt` contains `Grid`.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 use std::{env, fs, mem, thread};
 
 use kontiki::shared::{Shared, SharedClient};
-use kontiki::{BoxError, Client, Config, Entry, Event, Fatal, RaftNode, Remote, Replicated};
+use kontiki::{
+    BoxError, Client, Config, Entry, Event, Fatal, RaftNode, Remote, Replicated, Request, export,
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// It lasts until the node stops, and ends soon after the next start.
 const SHORT: Duration = Duration::from_secs(4);
+/// Minimum number of equal bytes that are stored as a repetition.
+const MIN_RUN_BYTES: usize = 256;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Grid {
@@ -183,22 +191,76 @@ fn fill_level_4(node: &RaftNode, remote: &Remote, part: &str) -> Result<(), BoxE
     Ok(())
 }
 
+/// Uses the calls that are new in 0.3.0.
+fn fill_level_5(node: &RaftNode, remote: &Remote, part: &str) -> Result<(), BoxError> {
+    let map = SharedClient::remote(remote).map::<u8>(format!("{part} conditions"));
+    let version = map.put("renewed", &1).wait()?;
+    assert!(map.compare_and_renew("renewed", version, DAY).wait()?);
+    map.put("permanent", &2).wait()?;
+    assert!(!map.compare_and_renew("permanent", version, DAY).wait()?);
+
+    let map = SharedClient::new(node).map::<u8>(format!("{part} conditions"));
+    for _ in 0..3 {
+        map.modify("modified", |count| count.unwrap_or(0) + 1).wait()?;
+    }
+    Ok(())
+}
+
+/// Commits large commands without an effect, until the log continues in the file of an obsolete
+/// segment. Only segments of the full 16 MiB are reused, so the value repeats one byte.
+fn reuse_segment(node: &RaftNode, directory: &Path) -> Result<(), BoxError> {
+    let map = SharedClient::new(node).map::<String>("padding");
+    let value = "x".repeat(250_000);
+    while newest_nonce(directory)? == [0; 4] {
+        map.compare_and_set("missing", Some(1), &value).wait()?;
+    }
+    Ok(())
+}
+
+/// Returns the nonce of the newest segment. `src/storage/format.rs` has the positions.
+fn newest_nonce(directory: &Path) -> Result<[u8; 4], BoxError> {
+    let manifest = fs::read(directory.join("node"))?;
+    let number = u64::from_le_bytes(manifest[32..40].try_into()?);
+    let mut head = [0; 96];
+    fs::File::open(directory.join(format!("log-{number}")))?.read_exact(&mut head)?;
+    Ok(head[92..].try_into()?)
+}
+
 /// Writes a directory in the format of `tests/common/stored_files.rs`.
 fn describe(directory: &Path, to: &Path) -> Result<(), BoxError> {
+    // The node still runs, so all files are read before the slow conversion.
+    let mut files = BTreeMap::new();
+    for file in fs::read_dir(directory)? {
+        let file = file?;
+        files.insert(file.file_name(), fs::read(file.path())?);
+    }
     let mut text = String::new();
-    let mut files = Vec::from_iter(fs::read_dir(directory)?.flatten().map(|file| file.path()));
-    files.sort();
-    for file in files {
-        let bytes = fs::read(&file)?;
-        text += &format!("{} {}\n", file.file_name().ok_or("no name")?.display(), bytes.len());
-        for (number, block) in bytes.chunks(4096).enumerate() {
-            if let Some(last) = block.iter().rposition(|byte| *byte != 0) {
-                let hex = String::from_iter(block[..=last].iter().map(|it| format!("{it:02x}")));
-                text += &format!("{} {hex}\n", number * 4096);
-            }
-        }
+    for (name, bytes) in files {
+        text += &format!("{} {}\n", name.display(), bytes.len());
+        text += &describe_bytes(&bytes);
     }
     Ok(fs::write(to.with_extension("txt"), text)?)
+}
+
+fn describe_bytes(bytes: &[u8]) -> String {
+    let literal = |start: usize, end: usize| {
+        let hex = String::from_iter(bytes[start..end].iter().map(|it| format!("{it:02x}")));
+        if hex.is_empty() { hex } else { format!("{start} {hex}\n") }
+    };
+    let mut text = String::new();
+    let mut described = 0;
+    let mut position = 0;
+    for run in bytes.chunk_by(|a, b| a == b) {
+        if run.len() >= MIN_RUN_BYTES {
+            text += &literal(described, position);
+            if run[0] != 0 {
+                text += &format!("{position} {:02x} {}\n", run[0], run.len());
+            }
+            described = position + run.len();
+        }
+        position += run.len();
+    }
+    text + &literal(described, position)
 }
 
 /// Writes one directory. Returns false if a snapshot has divided a part, which can happen because
@@ -207,7 +269,10 @@ fn try_write(out: &Path, kind: &str) -> Result<bool, BoxError> {
     let has_shared = matches!(kind, "shared" | "combined");
     let snapshot_every = if has_shared { 300 } else { 20 };
     // A busy machine must not end the claims of the member.
-    let keys = json!({"snapshot_every": snapshot_every, "failure_timeout_ms": 30_000});
+    let keys = json!({
+        "snapshot_every": snapshot_every, "snapshot_every_bytes": 4 << 20,
+        "failure_timeout_ms": 30_000,
+    });
     let config = Config::local(["node0"])?.data_dir(out.join(kind))?.with(keys)?;
     let config = config.tags("node0", [("zone", "old")])?;
     let config = match kind {
@@ -231,14 +296,25 @@ fn try_write(out: &Path, kind: &str) -> Result<bool, BoxError> {
             fill_shared(&node, &remote, part)?;
             fill_level_3(&node, &remote, part)?;
             fill_level_4(&node, &remote, part)?;
+            fill_level_5(&node, &remote, part)?;
         }
         Ok(())
     };
 
+    if kind == "combined" {
+        reuse_segment(&node, &out.join(kind).join("node0"))?;
+    }
+    // The node saves the snapshots of the initial state and of the large commands in this time.
+    thread::sleep(Duration::from_secs(2));
+    events.try_iter().for_each(drop);
+
     fill("snapshot")?;
     if has_snapshot() {
+        node.stop();
         return Ok(false);
     }
+    // A comparison can cause a snapshot, so the second part has none.
+    node.client_request(Request::compare_states())?.wait()?;
     while !has_snapshot() {
         match kind {
             "words" => drop(Client::<Words>::new(&node).command(String::new()).wait()?),
@@ -250,22 +326,34 @@ fn try_write(out: &Path, kind: &str) -> Result<bool, BoxError> {
     fill("log")?;
     // The files are those of a crash: the node has given up nothing.
     describe(&out.join(kind).join("node0"), &out.join(kind))?;
-    if has_snapshot() {
-        return Ok(false);
-    }
-    if kind == "combined" {
+    let is_undivided = !has_snapshot();
+    if is_undivided && kind == "combined" {
         remote.backup(out.join("backup"), |_, _| {})?;
         describe(&out.join("backup"), &out.join("backup"))?;
     }
-    Ok(true)
+    // The forgotten guards would keep the node running.
+    node.stop();
+    Ok(is_undivided)
+}
+
+/// Starts a new cluster from the backup, and stops it, which saves a snapshot.
+fn write_restored(out: &Path) -> Result<(), BoxError> {
+    let data_dir = out.join("restored");
+    export(out.join("backup"), data_dir.join("node0"))?;
+    let config = Config::local(["node0"])?.data_dir(&data_dir)?;
+    let node = RaftNode::new(config.state_machine(|_| Shared::with(Words::default())), "node0")?;
+    node.start()?;
+    SharedClient::new(&node).counter("padding").add(1).wait()?;
+    node.stop();
+    describe(&data_dir.join("node0"), &data_dir)
 }
 
 fn main() -> Result<(), BoxError> {
-    let out = Path::new(&env::args().nth(1).ok_or("no directory")?).join("level_4");
+    let out = Path::new(&env::args().nth(1).ok_or("no directory")?).join("level_5");
     for kind in ["words", "grid", "shared", "combined"] {
         while !try_write(&out, kind)? {
             fs::remove_dir_all(out.join(kind))?;
         }
     }
-    Ok(())
+    write_restored(&out)
 }

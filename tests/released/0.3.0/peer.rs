@@ -1,5 +1,5 @@
 //! A node or a remote client for the test of clients in a rolling upgrade. It uses only the items
-//! of release bf8b7c41, so that `.ci/build-release` can also build it with that one.
+//! of release 911939c0, so that `.ci/build-release` can also build it with that one.
 //!
 //! `KONTIKI_CONFIG` is the config file, and `KONTIKI_PEER` is the name. A name that is not in the
 //! file makes it a client. It ends with its standard input. A client appends a line to the file
@@ -77,16 +77,33 @@ fn work(shared: &SharedClient, name: &str) -> Result<(), BoxError> {
         let line = format!("{} {name}\n", guard.token());
         sections.write_all(line.as_bytes())?;
         let transaction = shared.transaction().if_held(&guard).push(&jobs, &round);
-        transaction.put(&recent, &format!("{name} {round}"), &round).commit().wait()?;
+        let transaction = transaction.put(&recent, &format!("{name} {round}"), &round);
+        let pushed = transaction.commit().wait()?.jobs;
+        guard.keep_alive();
         sections.write_all(line.as_bytes())?;
         guard.release().wait()?;
 
         let job = jobs.take().wait()?;
         assert_eq!((*job, job.attempt()), (round, 1));
+        assert_eq!(job.id(), Some(pushed[0]));
         let committed = shared.transaction().add(&done, 1).done(&job).commit().wait()?;
         assert_eq!(committed.sums, [round + 1]);
         ROUNDS.store(round + 1, Ordering::SeqCst);
     }
+    Ok(())
+}
+
+/// Counts the checks of this client in a key, and renews this key only with its current version.
+fn check_conditional_writes(
+    shared: &SharedClient,
+    name: &str,
+    checks: u64,
+) -> Result<(), BoxError> {
+    let map = shared.map::<u64>("checks");
+    assert_eq!(map.modify(name, |count| count.unwrap_or(0) + 1).wait()?, checks);
+    let version = map.get(name).wait()?.ok_or("no key")?.version;
+    assert!(!map.compare_and_renew(name, version - 1, DAY).wait()?);
+    assert!(map.compare_and_renew(name, version, DAY).wait()?);
     Ok(())
 }
 
@@ -123,6 +140,7 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
     };
     let mut watches = watch(map.put("key", &0).wait()?);
     let (mut pending, mut answered, mut check_at) = (VecDeque::new(), 0, None);
+    let mut checks = 0;
     loop {
         pending.extend((pending.len()..PENDING_COMMANDS).map(|_| counts.command(name.into())));
         // A repeated, lost or overtaken command changes this number.
@@ -147,6 +165,9 @@ fn run_client(remote: &Remote, name: &str) -> Result<(), BoxError> {
             assert_eq!(jobs[0].error.as_deref(), Some("later"));
             assert!(!shard.is_wanted_back());
             assert!(shared.map("clients").try_hold(name, &false).wait()?.is_none());
+            assert!(shared.map::<bool>("clients").is_held(name).wait()?);
+            checks += 1;
+            check_conditional_writes(&shared, name, checks)?;
             println!("checked after {answered} commands");
         }
     }
