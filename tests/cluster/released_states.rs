@@ -1,5 +1,5 @@
 //! Opens the typed states and the shared structures that the releases from 86f6c7bd on have stored.
-//! `tests/released/0.2.0/write_data.rs` describes the data.
+//! `tests/released/0.3.0/write_data.rs` describes the data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::common::release::{HIGHEST_LEVEL, RELEASE_LEVEL};
 use crate::common::stored_files::create_files;
 use crate::common::temp_dir::TempDir;
-use crate::common::{TIMEOUT, until};
+use crate::common::{TIMEOUT, until, until_some};
 
 /// The prefixes of the names in the snapshot, and in the entries after it.
 const PARTS: [&str; 2] = ["snapshot", "log"];
@@ -73,22 +73,31 @@ struct Sample {
 }
 
 impl Sample {
-    /// Returns whether it is a copy, whose restore ends all claims.
-    fn is_restored(&self) -> bool {
+    /// Returns whether it must be restored before a node can start with it.
+    fn is_copy(&self) -> bool {
         self.path.ends_with("/backup") || self.path.ends_with("/export")
+    }
+
+    /// Returns whether its node starts after a restore, which ends all claims.
+    fn is_restored(&self) -> bool {
+        self.is_copy() || self.path.ends_with("/restored")
     }
 
     /// Returns the parts that contain the calls of feature level 3.
     fn parts_of_level_3(&self) -> &[&str] {
         match self.path.split('/').nth(1) {
-            Some("level_3" | "level_4") => &PARTS,
+            Some("level_3" | "level_4" | "level_5") => &PARTS,
             Some("level_2_to_3") => &PARTS[1..],
             _ => &[],
         }
     }
 
     fn has_level_4(&self) -> bool {
-        self.path.contains("/level_4/")
+        self.path.contains("/level_4/") || self.has_level_5()
+    }
+
+    fn has_level_5(&self) -> bool {
+        self.path.contains("/level_5/")
     }
 
     fn has_shared(&self) -> bool {
@@ -109,7 +118,7 @@ impl Sample {
     fn check(&self, node: &RaftNode) {
         match self.machine {
             Machine::Words | Machine::SharedWithWords => check_words(node, self.has_level_4()),
-            Machine::Grid | Machine::SharedWithGrid => check_grid(node),
+            Machine::Grid | Machine::SharedWithGrid => check_grid(node, self.has_level_4()),
             Machine::Shared => {}
         }
         if self.has_shared() {
@@ -120,10 +129,16 @@ impl Sample {
                 if self.has_level_4() {
                     check_level_4(&shared, part, self.is_restored());
                 }
+                if self.has_level_5() {
+                    check_level_5(&shared, part);
+                }
             }
             for part in self.parts_of_level_3() {
                 check_level_3(&shared, part, self.is_restored());
             }
+        }
+        if self.has_level_5() {
+            check_fencing_token(node, self.is_restored());
         }
     }
 }
@@ -137,14 +152,27 @@ fn check_words(node: &RaftNode, has_fingerprints: bool) {
         assert_eq!(is_refused, has_fingerprints, "{other:?}");
         assert_eq!(words.query(move |words| words.0[part]).wait(), Ok(2));
     }
+    if has_fingerprints {
+        // The empty word has filled the log up to the snapshot.
+        let count = words.query(|words| words.0.keys().filter(|it| !it.is_empty()).count());
+        assert_eq!(count.wait(), Ok(PARTS.len()));
+    }
 }
 
-fn check_grid(node: &RaftNode) {
+fn check_grid(node: &RaftNode, has_fingerprints: bool) {
     let grid = Client::<Grid>::new(node);
     for part in PARTS {
         let cell = (part.to_string(), 1);
         assert_eq!(grid.command_once(part, cell.clone()).wait(), Ok(2), "the id is remembered");
+        if has_fingerprints {
+            let other = grid.command_once(part, (part.to_string(), 2)).wait();
+            assert!(matches!(other, Err(RequestError::Refused { .. })), "{other:?}");
+        }
         assert_eq!(grid.query(move |grid| grid.cells[&cell]).wait(), Ok(2));
+    }
+    if has_fingerprints {
+        let count = grid.query(|grid| grid.cells.keys().filter(|it| !it.0.is_empty()).count());
+        assert_eq!(count.wait(), Ok(PARTS.len()));
     }
     assert_eq!(grid.query(|grid| grid.tags["zone"].clone()).wait().as_deref(), Ok("old"));
 }
@@ -259,6 +287,23 @@ fn check_level_4(shared: &SharedClient, part: &str, is_restored: bool) {
     }
 }
 
+fn check_level_5(shared: &SharedClient, part: &str) {
+    let map = shared.map::<u8>(format!("{part} conditions"));
+    let items = map.changes_since(0).wait().expect("the keys").changed;
+    let values = Vec::from_iter(items.iter().map(|(key, item)| (key.as_str(), item.value)));
+    assert_eq!(values, [("modified", 3), ("permanent", 2), ("renewed", 1)]);
+    assert!(map.time_left("renewed").wait().expect("an answer") > Some(HOUR));
+    assert_eq!(map.time_left("permanent").wait(), Ok(None));
+    assert_eq!(shared.map::<String>("padding").len().wait(), Ok(0));
+}
+
+/// After a restore, the tokens of members start at its time in microseconds.
+fn check_fencing_token(node: &RaftNode, is_restored: bool) {
+    const YEAR_2020_US: u64 = 1_577_836_800_000_000;
+    let token = until_some("a fencing token", || node.check_committed_entry().fencing_token);
+    assert_eq!(token > YEAR_2020_US, is_restored, "{token}");
+}
+
 /// Takes the jobs and a lock, and writes a key.
 fn use_shared(node: &RaftNode, sample: &Sample) {
     let shared = SharedClient::new(node).within(TIMEOUT);
@@ -290,15 +335,18 @@ fn use_shared(node: &RaftNode, sample: &Sample) {
     }
 }
 
+fn read_sample(path: &str) -> String {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{path}.txt"));
+    fs::read_to_string(file).expect("a sample")
+}
+
 /// Starts a node with the stored files, and checks it at the level of the latest release, at the
 /// highest level, and after a restart with a new snapshot.
 fn open(sample: &Sample) {
     let folder = TempDir::new();
-    let file =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/released/{}.txt", sample.path));
-    let text = fs::read_to_string(file).expect("a sample");
+    let text = read_sample(sample.path);
     let directory = folder.path().join("node0");
-    if sample.is_restored() {
+    if sample.is_copy() {
         create_files(&folder.path().join("copy"), &text);
         export(folder.path().join("copy"), &directory).expect("a restored directory");
     } else {
@@ -370,4 +418,35 @@ samples! {
     the_structures_of_level_4_open: "0.2.0/level_4/shared", Shared;
     a_combined_state_of_level_4_opens: "0.2.0/level_4/combined", SharedWithWords;
     a_backup_of_level_4_can_be_restored: "0.2.0/level_4/backup", SharedWithWords;
+
+    a_state_of_level_5_in_json_opens: "0.3.0/level_5/words", Words;
+    a_state_of_level_5_in_message_pack_opens: "0.3.0/level_5/grid", Grid;
+    the_structures_of_level_5_open: "0.3.0/level_5/shared", Shared;
+    a_combined_state_of_level_5_in_a_reused_segment_opens: "0.3.0/level_5/combined", SharedWithWords;
+    a_backup_of_level_5_can_be_restored: "0.3.0/level_5/backup", SharedWithWords;
+    a_restored_cluster_of_level_5_opens: "0.3.0/level_5/restored", SharedWithWords;
+}
+
+/// Verifies the sample itself. `src/storage/format.rs` has the positions.
+#[test]
+fn the_stored_log_of_level_5_ends_in_a_reused_segment_before_stale_frames() {
+    let folder = TempDir::new();
+    create_files(folder.path(), &read_sample("0.3.0/level_5/combined"));
+    let read = |name: &str| fs::read(folder.path().join(name)).expect("a file");
+    let number_at =
+        |bytes: &[u8], at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("8 bytes"));
+    let segment = read(&format!("log-{}", number_at(&read("node"), 32)));
+    let nonce = &segment[92..96];
+    assert_ne!(nonce, [0; 4]);
+
+    let is_frame = |at: usize| segment[at..].starts_with(b"KREC");
+    let has_nonce = |at: usize| segment[at + 24..].starts_with(nonce);
+    let mut end = 8192;
+    while is_frame(end) && has_nonce(end) {
+        end += 32 + (number_at(&segment, end + 8) as usize).next_multiple_of(8);
+    }
+    let name = b"log conditions";
+    assert!(segment[..end].windows(name.len()).any(|it| it == name), "the last part is here");
+    let next_frame = (end..segment.len()).step_by(8).find(|at| is_frame(*at));
+    assert!(!has_nonce(next_frame.expect("a stale frame")));
 }
