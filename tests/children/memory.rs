@@ -14,7 +14,9 @@ const OUTSTANDING: usize = 1_000;
 
 /// Commits this number of values.
 pub fn commit(entries: u64) {
-    let cluster = ClusterBuilder::voters(3).keys(json!({"request_timeout_ms": 60_000})).start();
+    // By default, a node pauses between snapshots. Its log would then grow with the speed of the host.
+    let keys = json!({"request_timeout_ms": 60_000, "snapshot_every": 10_000});
+    let cluster = ClusterBuilder::voters(3).keys(keys).start();
     let leader = cluster.wait_leader();
     cluster.commit_all(leader, OUTSTANDING, (0..entries).map(|n| json!(n)));
     let newest = cluster.status_of(leader).entry.expect("an entry").index;

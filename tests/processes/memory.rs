@@ -54,8 +54,8 @@ fn memory_does_not_grow_after_a_hundred_thousand_values() {
 /// A longer version of the previous test.
 #[test]
 #[ignore = "long test"]
-fn memory_does_not_grow_with_ten_million_values() {
-    compare(100_000, 10_000_000);
+fn memory_does_not_grow_with_millions_of_values() {
+    compare(100_000, by_size(2_000_000, 10_000_000));
 }
 
 /// Memory limit for three nodes while one of them has a slow state machine: 64 MiB of entries that
