@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Mapping
 from typing import Any
 
-import maturin
+import maturin  # type: ignore[import-untyped]
 from maturin import (
     build_editable,
     build_sdist,
@@ -45,7 +45,7 @@ def build_wheel(
         os.environ["KONTIKI_BUILT_PROGRAM"] = _build_program()
         # Cargo reuses the library only with the same features.
         config_settings = {"maturin.build-args": "--features program,cli"}
-    return maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
+    return str(maturin.build_wheel(wheel_directory, config_settings, metadata_directory))
 
 
 def _build_program() -> str:
