@@ -9,5 +9,6 @@ mod remote;
 mod rsm;
 mod runtime;
 mod sim;
+pub(crate) mod size;
 mod storage;
 mod transport;

@@ -12,7 +12,6 @@
 //! - `encoding`: the formats that datagrams, the log on disk and snapshots have in common.
 //! - `keyring` and `network`: secrets, lengths of datagrams, and address families.
 //! - `limit`, `rng` and `rtt`: limits that tests can lower, random numbers, and round trip times.
-//! - `test_size`: the variables that select the size of the tests.
 
 pub mod command_number;
 pub mod conf_state;
@@ -33,7 +32,5 @@ pub mod role;
 pub mod rtt;
 pub mod snapshot;
 pub mod snapshot_data;
-#[cfg(test)]
-pub(crate) mod test_size;
 #[cfg(any(test, fuzzing, feature = "sim"))]
 pub(crate) mod testing;

@@ -25,7 +25,7 @@ pub mod skipped;
 pub mod small_disk;
 pub mod stored_files;
 pub mod temp_dir;
-#[path = "../../src/types/test_size.rs"]
+#[path = "../../src/tests/size.rs"]
 pub mod test_size;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::api::error::Error;
 use crate::types::encoding::entry::MAX_NAME_BYTES;
 use crate::types::keyring::{self, Keyring};
-use crate::types::membership::versions::MIN_FEATURE_LEVEL;
+use crate::types::membership::versions::{self, MIN_FEATURE_LEVEL};
 use crate::types::network::{LEAST_BYTES, LOOPBACK_DATAGRAM};
 
 use super::nodes::{check_directories, check_nodes, is_address, is_comment, name_problem};
@@ -79,7 +79,7 @@ const VALUE_BYTES: RangeInclusive<u64> = 1..=MAX_VALUE_BYTES as u64;
 fn check_outdated_level(keys: &RawConfig) -> Result<(), Error> {
     let key = "max_feature_level";
     match integer(keys, key, MIN_FEATURE_LEVEL.into(), 0..=u64::MAX) {
-        Ok(level) if level < MIN_FEATURE_LEVEL.into() => {
+        Ok(level) if versions::is_outdated_level(level) => {
             let problem = format!("is {level}, but this release needs level {MIN_FEATURE_LEVEL}");
             let remedy = format!(
                 "remove the key. Before a rolling upgrade, wait until the old nodes have level \

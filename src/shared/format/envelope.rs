@@ -67,8 +67,8 @@ impl Query {
         match content[0].as_u64() {
             Some(VERSION) => Ok(Query::deserialize(&content[1])?),
             Some(version) => Err(format!(
-                "this node answers queries of {NAME} in version {VERSION}, not version {version}; \
-                 use the same release of Kontiki for the client and the node"
+                "this node answers queries of {NAME} in version {VERSION}, not version {version}; use \
+                 the same release of Kontiki for the client and the node"
             )
             .into()),
             None => Err(format!("expected an object with a list under the key {NAME:?}").into()),

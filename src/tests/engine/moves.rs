@@ -11,10 +11,10 @@ use crate::sim::SimRng;
 use crate::sim::engine_cluster::{EngineCluster, Network};
 use crate::sim::harness::{MILLISECOND, SECOND};
 use crate::sim::network::Arrival;
+use crate::tests::size::by_size;
 use crate::types::ids::{Index, Time};
 use crate::types::keyring::Keyring;
 use crate::types::membership::address::NodeAddress;
-use crate::types::test_size::by_size;
 
 /// A network in which each node has the IPv4 and the IPv6 address of its current host.
 struct MovingNetwork {

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::cluster::{FaultyNetwork, TestCluster};
 use crate::api::request::Request;
 use crate::sim::harness::{MILLISECOND, SECOND};
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 fn on_a_path_of(trip: u64) -> (TestCluster, usize) {
     let mut cluster = TestCluster::start(3, true, 3);

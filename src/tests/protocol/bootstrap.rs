@@ -9,9 +9,9 @@ use crate::cluster::summarize_lost_log;
 use crate::cluster::wire::message::Message;
 use crate::raft::message::RaftMessage;
 use crate::sim::checker::ClusterHistory;
+use crate::tests::size::by_size;
 use crate::types::ids::{ClusterId, Index};
 use crate::types::role::Role;
-use crate::types::test_size::by_size;
 
 /// Starts all nodes and stops when the bootstrap node has written its record. All messages that it
 /// has sent since then are still in transit.

@@ -5,9 +5,9 @@ use super::world::{MS, Plan, World};
 use crate::cluster::wire::message::{ConfChangeError, ConfChangeOutcome};
 use crate::sim::SimRng;
 use crate::sim::harness::SECOND;
+use crate::tests::size::by_size;
 use crate::types::membership::ConfChange;
 use crate::types::membership::MemberRole;
-use crate::types::test_size::by_size;
 
 /// Found by a review: the leader counted the joining voter, and then put a membership in force whose
 /// only other voter was dead. The removal has to wait for the promotion.

@@ -16,6 +16,7 @@ use crate::cluster::wire::message::{Envelope, LogLost, Message, Propose};
 use crate::cluster::wire::outbox::Ready;
 use crate::raft::message::*;
 use crate::raft::role_state::RoleState;
+use crate::tests::size::by_size;
 use crate::types::encoding::snapshot;
 use crate::types::ids::*;
 use crate::types::internal_entry::InternalEntry;
@@ -25,7 +26,6 @@ use crate::types::membership::ConfChange;
 use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::rng::Rng;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
-use crate::types::test_size::by_size;
 use crate::types::testing::make;
 
 const STEPS: usize = 500;

@@ -7,7 +7,7 @@ use super::detector::{
 use super::world::{Flight, MS, Plan, World};
 use crate::cluster::wire::message::Message;
 use crate::raft::message::RaftMessage;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 fn suspected_by(world: &World, at: usize) -> Vec<usize> {
     let is_suspected = |member: &usize| suspects(world, at, world.nodes[*member].node_id);

@@ -24,13 +24,13 @@ use crate::sim::checker::{NO_FAILURE, PropertyResult, check_bounds};
 use crate::sim::harness::{Environment, Harness};
 use crate::sim::network::SimNetwork;
 use crate::sim::{Faults, SimRng};
+use crate::tests::size::is_full_size;
 use crate::types::ids::{NodeId, Time};
 use crate::types::membership::MemberRole;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
 use crate::types::role::Role;
 use crate::types::snapshot::SnapshotMeta;
-use crate::types::test_size::is_full_size;
 
 /// A write in progress, and the time at which it completes.
 pub struct Pending {

@@ -6,9 +6,9 @@ use proptest::prelude::*;
 
 use super::snapshot::{snapshot, with_hash_machine};
 use super::*;
+use crate::tests::size::by_size;
 use crate::types::command_number::CommandNumber;
 use crate::types::operation::Position;
-use crate::types::test_size::by_size;
 
 /// A command of a remote client, or of a user. All its copies are equal.
 #[derive(Clone, Debug)]

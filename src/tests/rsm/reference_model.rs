@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use crate::api::reply::RawReply;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplyLimits, SessionOutcome};
+use crate::tests::size::by_size;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance};
-use crate::types::test_size::by_size;
 
 use super::{TestEntry, TextMachine, instance, rsm_with, step};
 

@@ -14,9 +14,9 @@ use crate::api::reply::RawReply;
 use crate::api::state_machine::StateMachine;
 use crate::rsm::value_cache::VALUE_COST_BYTES;
 use crate::rsm::{ReplicatedState, ReplyLimits, SessionOutcome};
+use crate::tests::size::by_size;
 use crate::threads::callback_guard;
 use crate::types::ids::{Index, NodeInstance, Term};
-use crate::types::test_size::by_size;
 
 use super::reference_model::{ReferenceModel, limits, log};
 use super::{

@@ -12,7 +12,7 @@ use crate::sim::scenario::{Load, Scenario};
 use crate::sim::trace::Trace;
 use crate::sim::world::{SimWorld, StepResult};
 use crate::sim::{Faults, Simulation};
-use crate::types::test_size::seeds;
+use crate::tests::size::seeds;
 
 use super::seeds::run_on_all_cores;
 

@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use crate::sim::fuzz::{cluster, config, decoder, engine, message_gen, message_of, reassembler};
+use crate::tests::size::by_size;
 use crate::transport::channel::{KIND_FRAGMENT, KIND_FRAGMENT_ACK};
 use crate::transport::frame::{FrameWriter, Header};
 use crate::types::encoding::DecodeError;
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::membership::versions::PROTOCOL_VERSION;
 use crate::types::rng::Rng;
-use crate::types::test_size::by_size;
 
 /// Maximum duration of each test. Slower machines test fewer inputs.
 const MAX_DURATION: Duration = Duration::from_secs(10);

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::engine::EngineConfig;
 use crate::sim::{Faults, SimRng, Simulation};
+use crate::tests::size::seeds;
 use crate::transport::path::DatagramLimits;
-use crate::types::test_size::seeds;
 use crate::types::testing::lowering::{with_all_limits_lowered, with_lowered_limits};
 use crate::{Entry, Fatal, Replicated};
 

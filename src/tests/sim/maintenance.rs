@@ -30,9 +30,9 @@ use crate::sim::scenario::Scenario;
 use crate::sim::trace::Trace;
 use crate::sim::world::{SimWorld, StepResult};
 use crate::sim::{Faults, SimRng, Simulation};
+use crate::tests::size::seeds;
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
-use crate::types::test_size::seeds;
 
 use super::seeds::run_on_all_cores;
 

@@ -14,8 +14,8 @@ use crate::sim::testing::MemberCounter;
 use crate::sim::trace::Trace;
 use crate::sim::world::SimWorld;
 use crate::sim::{Faults, Report, SimRng, Simulation, Violation};
+use crate::tests::size::{by_size, is_full_size, seeds};
 use crate::types::ids::Index;
-use crate::types::test_size::{by_size, is_full_size, seeds};
 use crate::{Entry, Fatal, Replicated};
 
 /// Runs the simulations of these seeds on all cores.

@@ -5,7 +5,7 @@
 use crate::sim::sim_fs::FileOperation;
 use crate::storage::format::FRAME_ALIGNMENT;
 use crate::storage::segment::written_len;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 use super::*;
 

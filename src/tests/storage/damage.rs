@@ -6,7 +6,7 @@ use crate::storage::format::{Checkpoint, Manifest, Salt, decode_mark, mark_posit
 use crate::storage::record::{EntriesChange, WalRecord};
 use crate::storage::replay::ReplayedState;
 use crate::storage::segment::written_len;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 use super::*;
 

@@ -10,6 +10,7 @@ use crate::storage::detach::{
 };
 use crate::storage::fs::ReadFiles;
 use crate::storage::{self, FileSystem, Wal};
+use crate::tests::size::by_size;
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Term};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::liveness::LivenessEntry;
@@ -18,7 +19,6 @@ use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::ClusterVersions;
 use crate::types::membership::{Member, MemberRole, Membership};
 use crate::types::rng::Rng;
-use crate::types::test_size::by_size;
 use crate::types::testing::make;
 use crate::types::testing::state_bytes;
 

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use crate::sim::sim_fs::FileOperation;
 use crate::storage::format::Origin;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 use super::crashes::{PossibleStates, check_recovery, run};
 use super::*;

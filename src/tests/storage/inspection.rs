@@ -10,8 +10,8 @@ use crate::storage::inspect;
 use crate::storage::os_fs::OsFiles;
 use crate::storage::segment::written_len;
 use crate::storage::testing::{TempDir, describe_files};
+use crate::tests::size::by_size;
 use crate::types::snapshot_data::ReadAt;
-use crate::types::test_size::by_size;
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 /// Writes the records one by one and syncs each of them.
 fn write(wal: &mut Wal<SimFiles>, records: &[WriteBatch]) -> DiskImage {

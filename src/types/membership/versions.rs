@@ -45,6 +45,11 @@ pub fn is_supported(protocol_version: u8) -> bool {
     (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&protocol_version)
 }
 
+/// Returns whether this build no longer writes the formats of this feature level.
+pub fn is_outdated_level(level: u64) -> bool {
+    level < MIN_FEATURE_LEVEL.into()
+}
+
 /// The versions from `oldest` to `newest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct VersionRange {

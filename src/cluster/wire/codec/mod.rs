@@ -595,12 +595,12 @@ mod tests {
 
     use crate::cluster::wire::message::Hello;
     use crate::sim::fuzz::message_of;
+    use crate::tests::size::by_size;
     use crate::types::encoding::entry::{ENTRY_HAS_TERM, MAX_HOST_BYTES, put_member};
     use crate::types::encoding::reader::varint_len;
     use crate::types::ids::{NodeId, Term};
     use crate::types::log_entry::{LogEntry, Payload};
     use crate::types::membership::{MAX_MEMBERS, Member, MemberRole};
-    use crate::types::test_size::by_size;
     use crate::types::testing::entry_len;
 
     fn encoded(message: &Message) -> Vec<u8> {

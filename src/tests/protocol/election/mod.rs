@@ -11,9 +11,9 @@ use crate::raft::environment::Elections;
 use crate::raft::message::{
     Heartbeat, PreVote, RaftMessage, RequestVote, RequestVoteReply, TimeoutNow,
 };
+use crate::tests::size::by_size;
 use crate::types::ids::{Index, Term, Time};
 use crate::types::role::Role;
-use crate::types::test_size::by_size;
 
 fn cluster_with_logs(logs: &[&[u64]], term: u64) -> World {
     World::with_logs(Plan::voters(logs.len()), logs, term)

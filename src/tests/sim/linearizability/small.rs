@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::*;
-use crate::types::test_size::by_size;
+use crate::tests::size::by_size;
 
 /// A cell that executes operations. The model of the checker only decides whether a given answer
 /// fits.
