@@ -147,7 +147,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
 }
 
 pub fn hello(name: &str, uninitialized: bool, challenge: u64, answer: u64) -> Vec<u8> {
-    let mut part = vec![1, 9, 9, 1, 4, 0, u8::from(uninitialized)];
+    let mut part = vec![1, 9, 9, 1, 5, 0, u8::from(uninitialized)];
     part.extend_from_slice(&challenge.to_le_bytes());
     part.extend_from_slice(&answer.to_le_bytes());
     part.push(name.len() as u8);
