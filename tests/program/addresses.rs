@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::common::temp_dir::TempDir;
 use crate::common::{Cluster, ClusterBuilder, address, port, until, until_some};
-use crate::{assert_contains, finish, kontiki, run_in};
+use crate::{assert_contains, finish, healthy_status, kontiki, run_in};
 
 /// A cluster with a name and a secret, and a folder that has the secret, but no config.
 struct Site {
@@ -40,10 +40,15 @@ impl Site {
         command
     }
 
+    /// Like `command`, with the flags that name the cluster.
+    fn with_flags(&self, arguments: &str) -> Command {
+        let flags = format!("--nodes {} --secret-file key --cluster orders", self.nodes());
+        self.command(&format!("{flags} {arguments}"))
+    }
+
     #[track_caller]
     fn run(&self, arguments: &str, code: i32) -> String {
-        let flags = format!("--nodes {} --secret-file key --cluster orders", self.nodes());
-        finish(&mut self.command(&format!("{flags} {arguments}")), code)
+        finish(&mut self.with_flags(arguments), code)
     }
 }
 
@@ -67,7 +72,8 @@ fn statuses_and_membership_changes_use_the_real_names() {
     let mut site = Site::new();
     site.run("wait rejoined", 0);
     site.run("wait ready node1", 0);
-    let status: Value = serde_json::from_str(&site.run("status --json", 0)).expect("JSON");
+    let status = healthy_status(&mut site.with_flags("status --json"));
+    let status: Value = serde_json::from_str(&status).expect("JSON");
     assert!(status.as_object().expect("a map").keys().eq(["node0", "node1", "node2"]), "{status}");
     assert_eq!(site.run("metrics", 0).matches("\nkontiki_ready{").count(), 3);
     assert_eq!(site.run("metrics node1", 0).matches("\nkontiki_ready{").count(), 1);

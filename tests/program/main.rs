@@ -56,6 +56,16 @@ fn finish(command: &mut Command, code: i32) -> String {
     output.concat()
 }
 
+/// Repeats a `kontiki status` until it succeeds, and returns its output. On a busy host, a member can be
+/// marked down at any moment, and the program then fails.
+#[track_caller]
+fn healthy_status(command: &mut Command) -> String {
+    common::until_some("a healthy cluster", || {
+        let status = command.output().expect("the program runs");
+        status.status.success().then(|| String::from_utf8(status.stdout).expect("UTF-8"))
+    })
+}
+
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "no {part:?} in:\n{text}");

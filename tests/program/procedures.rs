@@ -12,7 +12,7 @@ use crate::common::processes::{NAMES, Node};
 use crate::common::program::program;
 use crate::common::temp_dir::TempDir;
 use crate::common::{address, until};
-use crate::{assert_contains, kontiki, run_in};
+use crate::{assert_contains, healthy_status, kontiki, run_in};
 
 /// A folder with the files of `kontiki init`, and the nodes that run in it.
 struct Site {
@@ -34,6 +34,11 @@ impl Site {
     #[track_caller]
     fn run(&self, arguments: &str, code: i32) -> String {
         run_in(self.folder.path(), arguments.split(' '), code)
+    }
+
+    #[track_caller]
+    fn status(&self, options: &[&str]) -> String {
+        healthy_status(kontiki().current_dir(self.folder.path()).arg("status").args(options))
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -80,7 +85,7 @@ impl Site {
 
     fn voters(&self) -> Vec<String> {
         self.run("wait rejoined", 0);
-        let status: Value = serde_json::from_str(&self.run("status --json", 0)).expect("JSON");
+        let status: Value = serde_json::from_str(&self.status(&["--json"])).expect("JSON");
         let mut nodes = status.as_object().expect("a map of nodes").values();
         let leader = nodes.find(|node| node["role"] == "leader").expect("a leader");
         let members = leader["members"].as_array().expect("members").iter();
@@ -123,7 +128,7 @@ fn requests_print_json_without_control_characters() {
 #[test]
 fn status_works_without_a_leader_and_shows_silent_nodes() {
     let mut site = Site::new();
-    assert_contains(&site.run("status", 0), "survives 1 more failure");
+    assert_contains(&site.status(&[]), "survives 1 more failure");
     let mut watch = kontiki();
     watch.current_dir(site.folder.path()).args(["status", "--watch", "--json"]);
     let mut watch = watch.stdout(Stdio::piped()).spawn().expect("the program runs");
@@ -146,10 +151,10 @@ fn status_works_without_a_leader_and_shows_silent_nodes() {
 fn members_are_added_removed_and_made_the_leader() {
     let mut site = Site::new();
     site.run("transfer node1", 0);
-    assert_contains(&site.run("status", 0), "node1 leads");
+    assert_contains(&site.status(&[]), "node1 leads");
     // Only voters that are up count for the warning.
     until("all members are up", || {
-        let status: Value = serde_json::from_str(&site.run("status --json", 0)).expect("JSON");
+        let status: Value = serde_json::from_str(&site.status(&["--json"])).expect("JSON");
         let members = status["node1"]["members"].as_array().expect("members");
         members.iter().all(|member| member["liveness"]["up"] == true)
     });

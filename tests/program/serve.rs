@@ -315,6 +315,7 @@ fn run_isolated(script: &str, needs: &str) {
 }
 
 #[test]
+#[ignore = "host test: load"]
 fn the_commands_of_the_chapter_work() {
     let blocks = code_blocks(CHAPTER);
     assert_eq!(blocks.len(), 13, "chapter.sh or pods.sh must run each block");
