@@ -1,21 +1,28 @@
 """Runs a replicated class for the native module."""
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Callable
+from typing import NamedTuple
 
-from . import _outcome
+from . import _legacy, _outcome
 from ._native import encode_reply
 from ._runtime import logger
 from .errors import Fatal
 from .replicated import Replicated, attributes_in, kind_of, parameters_of, values_of
 
-# These depend on the machine, so the other nodes may have applied the command.
-_FATAL = (Fatal, MemoryError, RecursionError)
 # The early checks save the state, so they end when it is larger than this.
 _MAX_CHECKED_BYTES = 1 << 20
 # After so many calls of a command, the snapshots check it.
 _MAX_CHECKED_CALLS = 1024
+
+
+class Doubt(NamedTuple):
+    """An error that may come from this host. The other voters decide whether it does."""
+
+    error: str
+    stops_old_nodes: bool
 
 
 class Driver:
@@ -24,11 +31,13 @@ class Driver:
     def __init__(self, create: Callable[[], object]) -> None:
         self._state = self._new_state(create)
         self._state.snapshot()  # refuses a state that cannot be saved before the node has any data
-        self.digest()  # the same for a wrong `digest`
+        self.digest(lambda: False)  # the same for a wrong `digest`
         self._has_checks = type(self._state).snapshot is Replicated.snapshot
         # The number of the last call of each method, and the commands that need no further check.
         self._calls: dict[str, int] = {}
         self._unchecked: set[str] = set()
+        # The queries that have changed the state. Each of their calls is checked.
+        self._changing: set[str] = set()
 
     @staticmethod
     def _new_state(create: Callable[[], object]) -> Replicated:
@@ -73,17 +82,17 @@ class Driver:
                     "newer version of the class has added it, start that version"
                 )
 
-    def digest(self) -> int | None:
-        """Returns `None` if only the bytes of the snapshot can be compared."""
+    def digest(self, is_over: Callable[[], bool]) -> int | None:
+        """Returns `None` if only the bytes of the snapshot can be compared.
+
+        The default digest raises soon after `is_over` has returned `True`.
+        """
         cls = type(self._state)
         own = getattr(cls, "digest", None)
         if callable(own) and kind_of(cls, "digest") is None:
             content = own(self._state)
         elif cls.snapshot is Replicated.snapshot:
-            try:
-                content = values_of(self._state)
-            except (TypeError, ValueError, RecursionError):
-                return None  # the snapshot fails too, and its error has the path of the value
+            content = values_of(self._state, is_over)
         else:
             return None
         if not isinstance(content, int | bytes):
@@ -91,7 +100,8 @@ class Driver:
         content = hex(content).encode() if isinstance(content, int) else content
         return int.from_bytes(hashlib.sha256(content).digest()[:8], "little")
 
-    def apply(self, call: str, index: int, term: int) -> str:
+    def apply(self, call: str, index: int, term: int) -> str | tuple[str, Doubt]:
+        """Returns the reply, together with a doubt if the command may have failed only here."""
         state = self._state
         state.log_position = (index, term)
         try:
@@ -99,62 +109,102 @@ class Driver:
             # Further calls of Python functions would cost more than most commands.
             if name in self._unchecked:
                 return encode_reply(getattr(state, name)(*args, **kwargs))
-            return self._run(name, "command", args, kwargs)
-        except _FATAL:
+            # Both calls have the same depth, so that all nodes have the same `RecursionError`.
+            method = self._method(name, "command")
+            check = self._begin_check(name, "command")
+            try:
+                result = method(*args, **kwargs)
+            finally:
+                check()
+            return encode_reply(result)
+        except Fatal:
             raise
         except BaseException as error:
-            _stop_if_local(error)
-            return _outcome.of_exception(error)
+            reply, doubt = _outcome.of_exception(error), _doubt_of(error)
+            return reply if doubt is None else (reply, doubt)
         finally:
             del state.log_position  # a restored node would not have it
 
     def answer(self, call: str) -> str:
         try:
             name, args, kwargs = json.loads(call)
-            return self._run(name, "query", args, kwargs)
-        except _FATAL:
+            method = self._method(name, "query")
+            check = self._begin_check(name, "query")
+            try:
+                result = method(*args, **kwargs)
+            finally:
+                check()
+            return encode_reply(result)
+        except Fatal:
             raise
         except BaseException as error:
             return _outcome.of_exception(error)
 
-    def notify(self, method: str, *arguments: object) -> None:
+    def notify(self, method: str, *arguments: object) -> Doubt | None:
+        """Returns a doubt if the hook may have failed only here."""
         try:
-            self._checked(method, "hook", lambda: getattr(self._state, method)(*arguments))
-        except _FATAL:
+            check = self._begin_check(method, "hook")
+            try:
+                getattr(self._state, method)(*arguments)
+            finally:
+                check()
+        except Fatal:
             raise
         except BaseException as error:
-            _stop_if_local(error)
             logger.exception("%s has raised an exception", method)
+            return _doubt_of(error)
+        return None
 
-    def _run(self, name: str, kind: str, args: list[object], kwargs: dict[str, object]) -> str:
+    def _method(self, name: str, kind: str) -> Callable[..., object]:
         # A command fails here only if an old log has it. Its nodes have done the same.
         if kind_of(type(self._state), name) != kind:
             problem = f"{type(self._state).__name__} has no {kind} {name!r}"
             logger.error("%s", problem)
             raise AttributeError(problem)
-        method = getattr(self._state, name)
-        return encode_reply(self._checked(name, kind, lambda: method(*args, **kwargs)))
+        method: Callable[..., object] = getattr(self._state, name)
+        return method
 
-    def _checked(self, method: str, kind: str, run: Callable[[], object]) -> object:
-        """Logs a fault that would otherwise show only at the first snapshot, or never.
+    def _begin_check(self, method: str, kind: str) -> Callable[[], None]:
+        """Returns the check to run after a call. It logs a fault before the first snapshot would.
 
         These early checks cover the 1st, 2nd, 4th, ... call of each method.
         """
         earlier = self._calls[method] = self._calls.get(method, -1) + 1
         if kind == "command" and earlier >= _MAX_CHECKED_CALLS:
             self._unchecked.add(method)
-        if earlier & (earlier + 1):
-            return run()
+        if earlier & (earlier + 1) and method not in self._changing:
+            return lambda: None
         name = f"{type(self._state).__name__}.{method}"
         before = self._save(f"before {name}") if kind == "query" else None
-        try:
-            return run()
-        finally:
+
+        def check() -> None:
             after = self._save(f"after {name}")
-            if before is not None and after != before:
-                self._has_checks = False
-                problem = "the query %s has changed the state of one node; make it a @command"
-                logger.error(problem, name)
+            if before is not None and after != before and self._undo_query(before):
+                self._changing.add(method)
+                problem = (
+                    f"the query {name} has changed the state of one node; make it a @command, or "
+                    "keep its cache outside of the attributes"
+                )
+                logger.error("%s", problem)
+                raise RuntimeError(problem)
+
+        return check
+
+    def _undo_query(self, before: bytes) -> bool:
+        """Restores the state if the query has changed its digest. Returns whether it has."""
+        changed = vars(self._state)
+        changed_digest = self._digest_or_none()
+        Replicated.restore(self._state, before)
+        if self._digest_or_none() == changed_digest:
+            self._state.__dict__ = changed  # for example, a cache that `digest` leaves out
+            return False
+        self._has_checks = True
+        return True
+
+    def _digest_or_none(self) -> int | None:
+        with contextlib.suppress(Exception):
+            return self.digest(lambda: False)
+        return None
 
     def _save(self, when: str) -> bytes | None:
         if not self._has_checks:
@@ -171,10 +221,13 @@ class Driver:
         return snapshot
 
 
-def _stop_if_local(error: BaseException) -> None:
-    """Stops at an error of this machine, because the other nodes may have applied the command."""
-    if (cause := _outcome.system_error_in(error)) is not None:
-        raise Fatal(f"the system has reported {type(cause).__name__}: {cause}") from error
+def _doubt_of(error: BaseException) -> Doubt | None:
+    cause = _outcome.find_cause(error, _outcome.is_system_error)
+    if cause is None:
+        return None
+    old_cause = _outcome.find_cause(error, _legacy.stops_old_nodes)
+    stops_old_nodes = old_cause is not None or isinstance(error, RecursionError)
+    return Doubt(f"{type(cause).__name__}: {_outcome.text_of(cause)}", stops_old_nodes)
 
 
 def _signature(method: Callable[..., object]) -> dict[str, object]:

@@ -16,26 +16,15 @@ from .errors import CommandError
 # The attribute with the text of an exception. The program `kontiki` recognizes an exception by it.
 _TEXT = "__kontiki_text__"
 
-# The result codes of SQLite that depend on the machine. Python 3.10 reports only their texts.
-_SQLITE_FAULTS = {
-    3: "access permission denied",
-    5: "database is locked",
-    8: "attempt to write a readonly database",
-    10: "disk I/O error",
-    11: "database disk image is malformed",
-    13: "database or disk is full",
-    14: "unable to open database file",
-    15: "locking protocol",
-    26: "file is not a database",
-}
-
 # The parser inside `json.loads`, which takes a third of its time for a short text. It reads a text
 # from a position without spaces, and returns the value and its end.
 scan: Callable[[str, int], tuple[Any, int]] = vars(json.JSONDecoder())["scan_once"]
 
 
-def system_error_in(error: BaseException) -> BaseException | None:
-    """Returns an error of the system among an exception, its causes and its members."""
+def find_cause(
+    error: BaseException, matches: Callable[[BaseException], bool]
+) -> BaseException | None:
+    """Searches an exception, its causes and its members."""
     remaining: list[object] = [error]
     seen = set()
     while remaining:
@@ -45,33 +34,34 @@ def system_error_in(error: BaseException) -> BaseException | None:
         seen.add(id(found))
         remaining += [found.__cause__, found.__context__]
         with contextlib.suppress(Exception):  # an attribute may be a property of the program
-            if _is_system_error(found):
+            if matches(found):
                 return found
             remaining += getattr(found, "exceptions", ())
     return None
 
 
-def _is_system_error(error: BaseException) -> bool:
+def is_system_error(error: BaseException) -> bool:
+    """Returns whether the error may come from the host."""
+    sqlite3 = sys.modules.get("sqlite3")
+    # The other errors of SQLite describe a statement or its data.
+    if sqlite3 and type(error) in (sqlite3.DatabaseError, sqlite3.OperationalError):
+        return getattr(error, "sqlite_errorname", None) != "SQLITE_ERROR"
+    # Without a number, the program has raised it.
     if isinstance(error, OSError):
         return isinstance(error.errno, int)
-    if "sqlite3" in sys.modules and isinstance(error, sys.modules["sqlite3"].Error):
-        if sys.version_info < (3, 11):
-            return str(error) in _SQLITE_FAULTS.values()
-        code = getattr(error, "sqlite_errorcode", 0)
-        return code & 0xFF in _SQLITE_FAULTS  # the higher bits have details
-    return isinstance(error, MemoryError)
+    return isinstance(error, MemoryError | RecursionError)
 
 
 def of_exception(error: BaseException) -> str:
     """Never raises. The entry stays in the log, so an error here would stop all nodes for good."""
-    name = [_text(type(error).__module__), _text(type(error).__qualname__)]
+    name = [text_of(type(error).__module__), text_of(type(error).__qualname__)]
     with contextlib.suppress(Exception):
         fields = {it: getattr(error, it, None) for it in _fields_of(type(error))}
         found = {key: it for key, it in fields.items() if it is not None} | vars(error)
-        attributes = {_text(key): _plain(it) for key, it in found.items()}
+        attributes = {text_of(key): _plain(it) for key, it in found.items()}
         arguments = [_plain(it) for it in error.args]
-        return encode([*name, arguments, attributes | {_TEXT: _text(error)}], "exception")
-    return encode([*name, [_text(error)], {_TEXT: _text(error)}], "exception")
+        return encode([*name, arguments, attributes | {_TEXT: text_of(error)}], "exception")
+    return encode([*name, [text_of(error)], {_TEXT: text_of(error)}], "exception")
 
 
 def _fields_of(cls: type) -> dict[str, MemberDescriptorType]:
@@ -86,11 +76,11 @@ def _plain(value: object) -> object:
     try:
         encode([[value]], "")
     except TypeError:
-        return _text(value)
+        return text_of(value)
     return value
 
 
-def _text(value: object) -> str:
+def text_of(value: object) -> str:
     try:
         return str(value).encode(errors="backslashreplace").decode()
     except Exception:

@@ -92,21 +92,27 @@ class CommandError(Error):
 class Fatal(BaseException):
     """Raise it in a state machine to stop this node, for example after an error of its disk.
 
-    An error that depends on the machine must not become a reply, because the state of this node
-    would differ. So these exceptions also stop the node if they leave a command or a hook:
+    Any other exception of a command is its reply. Some may come from the host instead of the
+    command: an `OSError` with an `errno`, `MemoryError`, `RecursionError`, and errors of the
+    operation of SQLite, also as the cause or the context of an exception, or in its group. The
+    node then holds its replies and reads, and asks the other voters about this entry:
 
-        - `MemoryError` and `RecursionError`.
-        - An `OSError` with a number in `errno`, as the operating system raises it.
-        - An error of `sqlite3` for a database that is full, locked, corrupt or read-only, or that
-          it cannot open, read or write.
-        - Any exception with such an `OSError`, such an error of `sqlite3` or a `MemoryError` as its
-          cause or context, or in its group. This also holds after `raise ... from None`.
+        - If each running voter has failed there too, and they are a majority, the caller gets the
+          exception. So an argument cannot stop the cluster.
+        - If a voter has applied the entry, this node stops, because its state would differ. Repair
+          the host, and start the node again. It then applies the command. If a majority has failed,
+          these nodes take the state of that voter instead.
+        - If this node has applied the command before a crash, and fails only at its next start, it
+          stops without asking. The command may have been acknowledged.
 
-    Repair the machine, and start the node again. It then applies the command.
+    Learners have no say, and neither has a voter that is silent for two seconds. If only such a
+    node has applied the command, its repair undoes it, and keeps the old state as a backup.
 
-    Your own `raise FileNotFoundError("no such user")` has no `errno`, so it stays a reply. Do not
-    let an argument cause an error of the system, because all nodes would stop. If another library
-    reports a fault of the machine in its own way, catch the exception and raise `Fatal`.
+    If all voters share a fault, such as one full disk, the caller gets that exception, too. A start
+    after a crash applies the newest commands again, so such a command can still take effect then.
+
+    The voters also decide about an error in a hook. If another library reports a fault of the
+    host in its own way, catch the exception and raise `Fatal`.
     """
 
 

@@ -74,29 +74,29 @@ class Replicated:
     twice, because a restored node would have two copies. `__init__` creates the initial state,
     which may contain existing data. It must be equal on the first voters.
 
-    The nodes compare hashes of their states, and a node that differs refuses requests. The hash
-    covers the attributes that are not empty, and ignores the order of the keys in a `dict`. Empty
-    means `None`, `False`, zero, or an empty text or collection.
+    The nodes compare hashes of their states, and a node that differs takes the state of the
+    others. The hash covers the attributes that are not empty, and ignores the order of the keys in
+    a `dict`. Empty means `None`, `False`, zero, or an empty text or collection.
 
     A method `digest` that is no command or query replaces this hash. It returns an `int` or `bytes`
-    that is equal for equal states in each process, so do not use Python's `hash`. An exception in
-    it stops the node. If you add or change it, give the new version its own `program_version`. With
-    your own `snapshot` and no `digest`, the nodes compare the bytes of their snapshots. They only
-    log a difference then, because equal states can have different bytes.
+    that is equal for equal states in each process, so do not use Python's `hash`. After an
+    exception in it, the node counts as unchecked. A state whose hash takes more than 50 ms is
+    compared only on request. So is one with your own `snapshot` and no `digest`.
 
     The default `snapshot` records which attributes `__init__` sets. So these rules apply to a new
     version of `__init__`, but not to attributes that only commands create:
 
         - A new attribute that is empty gets its value from `__init__`. The old version works as
           long as it stays empty.
-        - A new attribute with another value makes the states differ, so give each version its own
-          `program_version`. The old version stops at a snapshot of the new one.
+        - A new attribute with another value makes the hashes differ, so an upgraded node is
+          unchecked during the upgrade. The old version stops at a snapshot of the new one.
         - A renamed or removed attribute stops the node, unless it is empty in the snapshot. The
           node keeps its files, and names the attribute. `restore` shows how to rename one.
 
     A class may keep its data in a database such as SQLite, with `snapshot`, `restore` and `digest`.
     Each start restores the newest snapshot, so `restore` must replace all data, and then migrate
-    the schema. Methods run in another thread than `__init__`, so pass `check_same_thread=False`.
+    the schema. Hash the rows, because the files of equal databases differ. Methods run in another
+    thread than `__init__`, so pass `check_same_thread=False`.
     """
 
     __slots__ = ("__dict__", "_kontiki_former", "_kontiki_initial", "log_position")
@@ -130,8 +130,9 @@ class Replicated:
 
         A node whose snapshot fails has the health `snapshot_failed`, and cannot shorten its log. To
         show this earlier, a node checks the 1st, 2nd, 4th, ... call of each method, up to the
-        1,024th of a command. It logs an error if the state cannot be saved, or if a query has
-        changed it. These checks need the default `snapshot`, and end when the state exceeds 1 MiB.
+        1,024th of a command. It logs an error if the state cannot be saved. A query that has
+        changed the state is undone, and raises `RuntimeError`. These checks need the default
+        `snapshot`, and end when the state exceeds 1 MiB.
         """
         if any(vars(cls).get("__slots__") for cls in type(self).__mro__ if cls is not Replicated):
             raise TypeError("a class with __slots__ must define snapshot and restore")
@@ -166,10 +167,10 @@ class Replicated:
         self._kontiki_former = [name for name in saved if name not in initial]
 
 
-def values_of(state: Replicated) -> bytes:
+def values_of(state: Replicated, is_over: Callable[[], bool]) -> bytes:
     """Returns the same bytes for equal states. An empty attribute counts as absent."""
     values = {name: value for name, value in vars(state).items() if value and name != _DELETED}
-    return _native.encode_sorted_state(values).encode()
+    return _native.encode_sorted_state(values, is_over).encode()
 
 
 def attributes_in(snapshot: bytes) -> dict[str, Any]:

@@ -82,6 +82,16 @@ class Request:
         return Request("compare_states")
 
     @staticmethod
+    def repair_member(name: str) -> "Request":
+        """Lets this member replace its state by that of the other voters."""
+        return Request("repair_member", name)
+
+    @staticmethod
+    def repair_from(name: str) -> "Request":
+        """Lets all other running members replace their states by that of this voter."""
+        return Request("repair_from", name)
+
+    @staticmethod
     def until_up() -> "Request":
         """Waits until this node has a fencing token, which is the value of the reply."""
         return Request("until_up")

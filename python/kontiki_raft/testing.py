@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
-from ._driver import Driver
+from ._driver import Doubt, Driver
 from .client import AsyncClient, ClientOf
 from .config import Config
 from .node import RaftNode
@@ -42,7 +42,7 @@ class _CheckingDriver(Driver):
         self._has_checks = False  # these checks replace the early ones
         self._create, self._checks, self._restarts = create, checks, restarts
 
-    def apply(self, call: str, index: int, term: int) -> str:
+    def apply(self, call: str, index: int, term: int) -> str | tuple[str, Doubt]:
         outcome = super().apply(call, index, term)
         with self._step(call) as name:
             own = self.snapshot()

@@ -16,6 +16,8 @@ pub type Stored = Box<RawValue>;
 
 /// serde_json reads at most 128 levels.
 const MAX_DEPTH: usize = 100;
+/// A `Limit` is checked each time that the output has grown by this.
+const CHECK_INTERVAL_BYTES: usize = 64 << 10;
 /// A reader in Rust would give such keys a special meaning.
 const RESERVED_PREFIX: &str = "$serde_json::private::";
 
@@ -105,10 +107,16 @@ pub fn encode_state(value: &Bound<'_, PyAny>, name: &str) -> PyResult<String> {
     Writer { containers: Some(HashSet::new()), ..Writer::default() }.finish(value, name)
 }
 
-/// Like `encode_state`, but the order of the keys in a dict has no effect.
+/// Like `encode_state`, but the order of the keys in a dict has no effect. Fails soon after `is_over` has
+/// returned true.
 #[pyfunction]
-pub fn encode_sorted_state(value: &Bound<'_, PyAny>) -> PyResult<String> {
-    let writer = Writer { containers: Some(HashSet::new()), sorts_keys: true, ..Writer::default() };
+pub fn encode_sorted_state(value: &Bound<'_, PyAny>, is_over: Py<PyAny>) -> PyResult<String> {
+    let writer = Writer {
+        containers: Some(HashSet::new()),
+        sorts_keys: true,
+        limit: Some(Limit { is_over, checked_bytes: 0 }),
+        ..Writer::default()
+    };
     writer.finish(value, "state")
 }
 
@@ -137,6 +145,25 @@ struct Writer {
     is_stored: bool,
     sorts_keys: bool,
     has_tags: bool,
+    limit: Option<Limit>,
+}
+
+/// Ends the work of a writer early.
+struct Limit {
+    is_over: Py<PyAny>,
+    /// The length of the output at the last call of `is_over`.
+    checked_bytes: usize,
+}
+
+impl Limit {
+    fn check(&mut self, py: Python<'_>, written_bytes: usize) -> Result<(), Refusal> {
+        if written_bytes < self.checked_bytes + CHECK_INTERVAL_BYTES {
+            return Ok(());
+        }
+        self.checked_bytes = written_bytes;
+        let is_over = self.is_over.bind(py).call0().and_then(|it| it.is_truthy()).unwrap_or(true);
+        if is_over { Err(Refusal::new("is too large")) } else { Ok(()) }
+    }
 }
 
 struct Refusal {
@@ -173,6 +200,9 @@ impl Writer {
     fn write(&mut self, value: &Bound<'_, PyAny>, depth: usize) -> Result<(), Refusal> {
         if depth > MAX_DEPTH {
             return Err(Refusal::new(format!("is more than {MAX_DEPTH} levels deep")));
+        }
+        if let Some(limit) = &mut self.limit {
+            limit.check(value.py(), self.out.len())?;
         }
         let is_state = self.containers.is_some();
         if let Ok(text) = value.cast_exact::<PyString>() {

@@ -3,21 +3,32 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kontiki::{BoxError, Codec, CommandValidator, Entry, Fatal, Liveness, Replicated, Restorable};
+use kontiki::{
+    BoxError, Codec, CommandValidator, Entry, Fatal, Liveness, Replicated, Restorable, TimeLimit,
+};
 use pyo3::call::PyCallArgs;
 use pyo3::prelude::*;
-use pyo3::types::PyBytes;
+use pyo3::types::{PyBytes, PyCFunction, PyString};
 use serde_json::{Map, Value};
 
 use crate::signatures::Signatures;
+use crate::successes::Successes;
 
 const NO_CALL: &str = "a Python class takes only the calls of its Client; the structures need a node with shared=True";
 
 /// The interval of `on_tick` without the key `tick_ms`.
 const DEFAULT_TICK: Duration = Duration::from_secs(1);
+
+/// `Doubt` in `kontiki_raft._driver`.
+#[derive(FromPyObject)]
+struct Doubt {
+    error: String,
+    stops_old_nodes: bool,
+}
 
 pub struct PythonClass {
     driver: Py<PyAny>,
@@ -27,10 +38,17 @@ pub struct PythonClass {
     /// `None` if the class has no `on_tick`, or the config has regular ticks.
     next_tick: Option<Duration>,
     has_end_batch: bool,
+    /// The error of the current entry, if it may have come from this host.
+    doubt: Option<Doubt>,
+    successes: Successes,
 }
 
 impl PythonClass {
-    pub fn new(factory: &Py<PyAny>, has_regular_ticks: bool) -> Result<PythonClass, BoxError> {
+    pub fn new(
+        factory: &Py<PyAny>,
+        has_regular_ticks: bool,
+        node_dir: Option<PathBuf>,
+    ) -> Result<PythonClass, BoxError> {
         let create = |py: Python<'_>| -> PyResult<PythonClass> {
             let driver = factory.call0(py)?;
             let signatures: Signatures = driver.call_method0(py, "signatures")?.extract(py)?;
@@ -46,6 +64,8 @@ impl PythonClass {
                 validator,
                 next_tick,
                 has_end_batch,
+                doubt: None,
+                successes: Successes::load(node_dir),
             })
         };
         Python::attach(|py| Ok(create(py).map_err(|error| error.to_string())?))
@@ -64,9 +84,10 @@ impl PythonClass {
     }
 
     /// Calls a function of the class that has no reply. A panic is the only way to stop the node.
-    fn notify(&self, arguments: impl for<'py> PyCallArgs<'py>) {
-        if let Err(reason) = self.call::<Option<String>>("notify", arguments) {
-            resume_unwind(Box::new(reason));
+    fn notify(&mut self, arguments: impl for<'py> PyCallArgs<'py>) {
+        match self.call::<Option<Doubt>>("notify", arguments) {
+            Ok(doubt) => self.doubt = self.doubt.take().or(doubt),
+            Err(reason) => resume_unwind(Box::new(reason)),
         }
     }
 }
@@ -97,7 +118,7 @@ impl Codec for MethodCall {
         Ok(self.json.clone().into_bytes())
     }
 
-    /// Also limits the depth, because a `RecursionError` would stop all nodes.
+    /// Also limits the depth, so that the driver can decode each call.
     fn decode(bytes: &[u8]) -> Result<MethodCall, BoxError> {
         if bytes.starts_with(b"{") {
             return Err(NO_CALL.into());
@@ -129,10 +150,33 @@ impl Replicated for PythonClass {
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
         keep_thread_state();
-        Python::attach(|py| {
+        let reply = Python::attach(|py| {
             let reply = self.apply.bind(py).call1((call.json, entry.index, entry.term));
-            reply.and_then(|it| it.extract()).map(Outcome).map_err(|it| Fatal::new(it.to_string()))
-        })
+            let reply = reply.and_then(|it| match it.is_exact_instance_of::<PyString>() {
+                true => it.extract(),
+                false => {
+                    let (reply, doubt) = it.extract()?;
+                    self.doubt = Some(doubt);
+                    Ok(reply)
+                }
+            });
+            reply.map(Outcome).map_err(|it| Fatal::new(it.to_string()))
+        })?;
+        if let Some(Doubt { error, .. }) = &self.doubt
+            && self.successes.contains(entry)
+        {
+            return Err(Fatal::new(format!(
+                "{error}. This node has applied the command without this error before, so the \
+                 cause is on this host or in a new version of the program"
+            )));
+        }
+        self.successes.add(entry, self.doubt.is_some());
+        Ok(reply)
+    }
+
+    fn take_doubt(&mut self, may_have_old_nodes: bool) -> Option<String> {
+        let doubt = self.doubt.take()?;
+        (doubt.stops_old_nodes || !may_have_old_nodes).then_some(doubt.error)
     }
 
     fn command_validator(&self) -> Option<CommandValidator<MethodCall>> {
@@ -166,12 +210,16 @@ impl Replicated for PythonClass {
         if self.has_end_batch {
             self.call::<Option<String>>("end_batch", (index,))?;
         }
+        self.successes.save();
         Ok(())
     }
 
-    fn digest(&self) -> Option<u64> {
-        // After `None`, this node would compare a hash of its snapshot with the digests of the others.
-        self.call("digest", ()).unwrap_or_else(|reason| resume_unwind(Box::new(reason)))
+    fn digest_within(&self, limit: TimeLimit) -> Result<Option<u64>, BoxError> {
+        let is_over = Python::attach(|py| {
+            let is_over = PyCFunction::new_closure(py, None, None, move |_, _| limit.is_over());
+            is_over.map(Bound::unbind).map_err(|error| error.to_string())
+        })?;
+        Ok(self.call("digest", (is_over,))?)
     }
 }
 
@@ -186,6 +234,7 @@ impl Restorable for PythonClass {
     }
 
     fn load_snapshot(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.successes.on_restore();
         Ok(self.call::<Option<String>>("restore", (snapshot,)).map(drop)?)
     }
 }

@@ -47,6 +47,8 @@ impl Request {
             "transfer_leadership" => Built::transfer_leadership(text),
             "bootstrap" => Built::bootstrap(),
             "compare_states" => Built::compare_states(),
+            "repair_member" => Built::repair_member(text),
+            "repair_from" => Built::repair_from(text),
             "until_up" => Built::until_up(),
             "until_down" => Built::until_down(serde_json::from_str(&text)?),
             "until_ended" => Built::until_ended(),
@@ -125,7 +127,8 @@ impl Node {
             Some(factory) => {
                 let config = config.with(json!({"inline_apply_ms": 0}))?;
                 let has_ticks = bindings::has_regular_ticks(&config);
-                let class = move |_: &str| PythonClass::new(&factory, has_ticks);
+                let node_dir = config.node_dir(name);
+                let class = move |_: &str| PythonClass::new(&factory, has_ticks, node_dir.clone());
                 match is_shared {
                     true => config.state_machine(move |name| class(name).map(Shared::with)),
                     false => config.state_machine(class),

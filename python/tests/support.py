@@ -91,6 +91,10 @@ class Workers(Replicated):
     def choose(self, names):
         self.chosen = next(iter(set(names)))
 
+    @query
+    def read(self):
+        return self.chosen
+
 
 def described(value):
     """Shows what `==` ignores: the types, and the order of the keys."""

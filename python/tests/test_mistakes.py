@@ -1,6 +1,7 @@
 """Habits of other libraries, and results that nobody reads."""
 
 import asyncio
+import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -325,7 +326,7 @@ started.wait()
     ],
 )
 def test_a_method_that_spoils_the_state_is_logged_at_once(config, caplog, method, key, problem):
-    with RaftNode(config, "a", Users) as node:
+    with RaftNode(config, "a", Users) as node, contextlib.suppress(RuntimeError):
         getattr(Client(node), method)(key)
     assert problem in caplog.text
 

@@ -5,6 +5,7 @@ import errno
 import json
 import os
 import sqlite3
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,6 @@ from kontiki_raft import (
     Client,
     Config,
     Error,
-    Fatal,
     RaftNode,
     Remote,
     Replicated,
@@ -115,19 +115,20 @@ ADD = '["add", [1], {}]'
         lambda: sqlite3.connect(os.devnull + "/missing"),
         lambda: translate(fill_disk),
         lambda: throw(ValueError(), MemoryError()),
+        lambda: throw(RecursionError()),
     ],
 )
-def test_an_error_of_the_system_is_fatal_in_commands_and_hooks(write: Callable[[], object]) -> None:
+def test_an_error_of_the_system_is_doubted_in_commands_and_hooks(write):
     class Reading(counter_with(write)):
         @query
         def load(self) -> None:
             self.write()
 
     driver = Driver(Reading)
-    with pytest.raises(Fatal):
-        driver.apply(ADD, 1, 1)
-    with pytest.raises(Fatal):
-        driver.notify("write")
+    reply, doubt = driver.apply(ADD, 1, 1)
+    assert len(json.loads(reply)) == 4
+    assert "Error: " in doubt.error
+    assert driver.notify("write") == doubt
     assert len(json.loads(driver.answer('["load", [], {}]'))) == 4, "a query changes nothing"
 
 
@@ -137,9 +138,7 @@ def test_an_error_of_the_system_is_fatal_in_commands_and_hooks(write: Callable[[
         lambda: throw(FileNotFoundError("x")),
         lambda: throw(TimeoutError()),
         lambda: throw(PermissionError("ann", "is no admin")),
-        lambda: throw(sqlite3.OperationalError("own")),
         lambda: run_sql("INSERT INTO t VALUES (1), (1)"),
-        lambda: translate(lambda: run_sql("SELECT * FROM missing")),
         raise_in_circle,
     ],
 )
@@ -156,9 +155,27 @@ def with_attributes(**attributes: object) -> Callable[[], Counter]:
     return create
 
 
+def test_only_errors_that_stop_old_nodes_are_doubted_beside_them():
+    def stops_old_nodes(write):
+        return Driver(counter_with(write)).apply(ADD, 1, 1)[1].stops_old_nodes
+
+    assert stops_old_nodes(fill_disk)
+    assert stops_old_nodes(lambda: throw(RecursionError()))
+    assert not stops_old_nodes(lambda: throw(ValueError(), RecursionError()))
+    assert not stops_old_nodes(lambda: throw(sqlite3.OperationalError("database table is locked")))
+
+
+def test_each_call_of_a_command_has_the_same_depth():
+    depths = set()
+    driver = Driver(counter_with(lambda: depths.add(len(traceback.extract_stack()))))
+    for index in range(1, 1_100):
+        driver.apply(ADD, index, 1)
+    assert len(depths) == 1
+
+
 def test_a_digest_ignores_empty_attributes_and_the_order_of_keys() -> None:
     def digest(**attributes: object) -> int | None:
-        return Driver(with_attributes(**attributes)).digest()
+        return Driver(with_attributes(**attributes)).digest(lambda: False)
 
     assert digest(a=None, b=False, c=0.0, d="", e=[], f={}, g=(), h=set()) == digest()
     assert digest(a=1, b={"x": 1, "y": 2}) == digest(b={"y": 2, "x": 1}, a=1)
@@ -171,22 +188,33 @@ def test_a_digest_ignores_empty_attributes_and_the_order_of_keys() -> None:
 def test_a_state_that_cannot_be_saved_has_no_digest() -> None:
     driver = Driver(Counter)
     driver.notify("__setattr__", "count", range(1))
-    assert driver.digest() is None
+    with pytest.raises(TypeError, match="count"):
+        driver.digest(lambda: False)
 
 
-def test_an_exception_in_digest_stops_the_node() -> None:
+def test_the_default_digest_ends_at_its_limit() -> None:
+    driver = Driver(with_attributes(rows=["x" * 1000] * 1000))
+    with pytest.raises(TypeError, match="too large"):
+        driver.digest(lambda: True)
+
+
+def test_an_exception_in_digest_leaves_the_node_unchecked() -> None:
     class Broken(Counter):
         def digest(self) -> int:
             return 1 // (1 - self.count)
 
     with RaftNode(Config.local(["a"]).replace(compare_every_ms=100), "a", Broken) as node:
         Client(node).add(1)
-        assert "ZeroDivisionError" in failure_of(node)
+        reason = eventually(lambda: node.check_committed_entry().details["unchecked_reason"])
+        assert "ZeroDivisionError" in reason
+        assert Client(node).read() == 1
 
 
 def test_a_class_with_its_own_snapshot_has_only_its_own_digest() -> None:
     def digest(**methods: object) -> int | None:
-        return Driver(type("Own", (Counter,), {"snapshot": lambda self: b"", **methods})).digest()
+        return Driver(type("Own", (Counter,), {"snapshot": lambda self: b"", **methods})).digest(
+            lambda: False
+        )
 
     assert digest() is None
     assert digest(digest=query(lambda self: 1)) is None
@@ -382,7 +410,7 @@ def test_a_raised_limit_does_not_change_an_earlier_refusal(tmp_path: Path) -> No
         assert Client(node).read() == 950
 
 
-def test_a_node_that_differs_refuses_requests() -> None:
+def test_a_node_that_differs_repairs_itself() -> None:
     class Wrong(Counter):
         def write(self) -> None:
             self.count += os.getpid()
@@ -392,11 +420,10 @@ def test_a_node_that_differs_refuses_requests() -> None:
         versions = zip(NAMES, [Counter, Counter, Wrong], strict=True)
         first, _, wrong = (stack.enter_context(RaftNode(config, *it)) for it in versions)
         Client(first).add(1)
-        eventually(lambda: wrong.check_committed_entry().health == "diverged")
-        for call in [Client(wrong).read, lambda: Client(wrong).add(1)]:
-            with pytest.raises(RequestError, match="differs"):
-                call()
-        assert Client(first).read() == 1
+        eventually(lambda: wrong.check_committed_entry().details["repairs"])
+        assert Client(wrong).read() == 1
+        first.client_request(Request.repair_from("node2")).wait()
+        eventually(lambda: first.check_committed_entry().details["repairs"])
 
 
 def test_a_batch_is_committed_before_its_replies_and_a_failed_commit_stops_the_node(tmp_path):
@@ -487,7 +514,7 @@ def test_the_hash_seed_changes_neither_the_digest_nor_the_snapshot(spawn, monkey
     program = """
         from test_state import Driver, rich_values, with_attributes
         driver = Driver(with_attributes(**rich_values()))
-        print(rich_values()["names"], driver.digest(), driver.snapshot(), sep="\\n")
+        print(rich_values()["names"], driver.digest(lambda: False), driver.snapshot(), sep="\\n")
     """
     results = []
     for seed in "12":

@@ -159,7 +159,11 @@ def are_equal(site, build):
     # A difference fails at once. A node can remain unchecked while it catches up.
     result = site.try_run(build, "compare")
     assert result.returncode in (0, 1), result
-    return result.stdout == f"equal: {', '.join(NAMES)}\n"
+    # At the level of the release, new nodes are unchecked, because they compute other digests.
+    is_mixed = (
+        "feature level of the cluster is below" in site.try_run("new", "status", "--json").stdout
+    )
+    return is_mixed or result.stdout == f"equal: {', '.join(NAMES)}\n"
 
 
 def replace(site, name, build):

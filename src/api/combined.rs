@@ -6,7 +6,6 @@
 
 use std::any::{Any, TypeId, type_name};
 use std::collections::BTreeMap;
-use std::hash::Hasher;
 use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +21,12 @@ use crate::api::state_machine::{CommandCheck, ReadResult, StateMachine, StateVie
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::output::Output;
+use crate::types::time_limit::TimeLimit;
 
 /// The start of a snapshot that contains an extension. Neither JSON nor MessagePack starts like this.
 const MARK: &[u8] = b"\xc1\xc1kontiki.combined.1";
 
 /// A state machine that can share a cluster with another one. See [`Combined`].
-///
-/// If it has no [`digest`](Replicated::digest) and its own snapshot format, equal states must have
-/// equal snapshots, because the nodes compare them.
 pub trait Extension: Replicated + Default {
     /// The name of the extension. Each of its commands and queries must be a JSON object with only
     /// this key. An encoded command starts with `{"NAME":`, without spaces.
@@ -189,14 +186,18 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
     }
 
     fn digest(&self) -> Option<u64> {
-        let main = StateMachine::digest(&self.main)?;
-        let Some(extension) = &self.extension else { return Some(main) };
-        let mut hasher = XxHash64::with_seed(main);
-        match StateMachine::digest(extension) {
-            Some(digest) => hasher.write(&digest.to_le_bytes()),
-            None => hasher.write(&extension.save_snapshot().ok()?),
-        }
-        Some(hasher.finish())
+        self.digest_within(TimeLimit::NONE).ok()?
+    }
+
+    fn digest_within(&self, limit: TimeLimit) -> Result<Option<u64>, BoxError> {
+        let main = Replicated::digest_within(&self.main, limit)?;
+        let Some((main, extension)) = main.zip(self.extension.as_ref()) else { return Ok(main) };
+        let extension = Replicated::digest_within(extension, limit)?;
+        Ok(extension.map(|digest| XxHash64::oneshot(main, &digest.to_le_bytes())))
+    }
+
+    fn take_doubt(&mut self, may_have_old_nodes: bool) -> Option<String> {
+        Replicated::take_doubt(&mut self.main, may_have_old_nodes)
     }
 
     fn snapshot(&self) -> Result<Vec<u8>, BoxError> {

@@ -140,7 +140,8 @@ impl Entry {
     }
 
     /// Returns `Membership::created_us` at this point of the log, while the entry is applied.
-    pub(crate) fn cluster_created_us(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn cluster_created_us(&self) -> u64 {
         self.cluster_created_us
     }
 

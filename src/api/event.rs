@@ -140,8 +140,8 @@ pub enum Event {
         /// Whether the leader sent the snapshot.
         received: bool,
     },
-    /// The state of the node differs from that of other voters
-    /// ([`Health::Diverged`](crate::Health::Diverged)). Reported again after a restart.
+    /// The node refuses requests, because its state has differed again after a repair
+    /// ([`Health::Diverged`](crate::Health::Diverged)).
     #[non_exhaustive]
     Diverged {
         /// Name of the node.

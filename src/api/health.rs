@@ -37,7 +37,7 @@ pub enum Health {
     },
     /// The state of the node is more than two seconds old (or four heartbeat intervals, if that is
     /// longer), because the node does not have the whole log yet, or has not applied it. It cannot
-    /// answer queries in time.
+    /// answer queries in time. After a crash, this lasts until the node has compared its state.
     #[non_exhaustive]
     CatchingUp {
         /// Number of entries that are known to be committed, but not applied yet.
@@ -58,9 +58,16 @@ pub enum Health {
     /// Requests are waiting, but the state machine has returned no result for five seconds. The
     /// node logs a warning with the name of a slow function.
     Busy,
-    /// The state of the node differs from that of a majority of the voters, or from another voter if
-    /// no state has a majority. The node still votes, but refuses commands and queries, and hands over
-    /// the leadership. See
+    /// A comparison has found that the state of the node differs, so it fetches that of another member. The
+    /// node still votes, but its requests wait, and it hands over the leadership. See
+    /// [`guide::state_machines`](crate::guide::state_machines#comparing-the-states).
+    #[non_exhaustive]
+    Repairing {
+        /// Index of the log entry after which the states were compared.
+        index: u64,
+    },
+    /// The state of the node has differed again after a repair, so `apply` is not deterministic. The node
+    /// still votes, but refuses commands and queries until a comparison finds it equal. See
     /// [`guide::state_machines`](crate::guide::state_machines#comparing-the-states).
     #[non_exhaustive]
     Diverged {
@@ -243,6 +250,9 @@ impl Health {
         if let Some(index) = status.details.diverged_at {
             return Health::Diverged { index };
         }
+        if let Some(index) = status.details.differs_at {
+            return Health::Repairing { index };
+        }
         if let Some(until) = status.details.skipped_until {
             return Health::SkippedCommands { until };
         }
@@ -251,7 +261,8 @@ impl Health {
         });
         // No entry follows the first one until the initial state is saved.
         let is_unsaved = status.applied_index <= 1 && status.details.snapshot_failure.is_some();
-        if !is_unsaved && (is_joining || !is_recent(status.state_age)) {
+        let is_behind = is_joining || status.details.is_unconfirmed || !is_recent(status.state_age);
+        if !is_unsaved && is_behind {
             return Health::CatchingUp { entries: status.details.unapplied_commits };
         }
         let is_busy = status.details.machine_busy_for.is_some_and(|time| time >= STUCK_AFTER);
@@ -297,9 +308,14 @@ impl fmt::Display for Health {
                 f.write_str("stuck: nothing is committed although entries are waiting")
             }
             Health::Busy => f.write_str("busy: the state machine does not answer"),
-            Health::Diverged { index } => {
-                write!(f, "diverged: the state differed from other voters at entry {index}")
+            Health::Repairing { index } => {
+                write!(f, "repairing: the comparison at entry {index} has chosen another state")
             }
+            Health::Diverged { index } => write!(
+                f,
+                "diverged: `apply` or `digest` is not deterministic, because the state differed \
+                 again after a repair, at entry {index}"
+            ),
             Health::SkippedCommands { until } => {
                 write!(f, "skipped commands that it cannot decode, up to number {until}")
             }

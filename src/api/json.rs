@@ -61,6 +61,7 @@ enum HealthJson {
     NoQuorum { unreachable: Vec<String> },
     Stuck,
     Busy,
+    Repairing { index: u64 },
     Diverged { index: u64 },
     SkippedCommands { until: u64 },
     SnapshotFailed { reason: String },
@@ -89,7 +90,8 @@ enum RequestErrorJson {
 }
 
 /// Writes the public fields except for `entry`, and `health`, `has_rejoined`, `failure_tolerance`,
-/// `different_states`, `version_blockers` and `shared_bytes`. A duration is a number of seconds, and its key ends with `_seconds`.
+/// `different_states`, `repairs`, `unchecked_reason`, `version_blockers` and `shared_bytes`.
+/// A duration is a number of seconds, and its key ends with `_seconds`.
 impl Serialize for Status {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut json = StatusJson::serialize(self, ToValue).map_err(ser::Error::custom)?;
@@ -97,6 +99,8 @@ impl Serialize for Status {
         json["has_rejoined"] = json!(self.has_rejoined());
         json["failure_tolerance"] = json!(self.failure_tolerance());
         json["different_states"] = json!(self.different_states());
+        json["repairs"] = json!(self.repairs());
+        json["unchecked_reason"] = json!(self.unchecked_reason());
         json["shared_bytes"] = json!(self.shared_bytes());
         json["version_blockers"] = json!(self.version_blockers());
         json.serialize(serializer)
@@ -187,7 +191,12 @@ mod tests {
     #[test]
     fn a_status_has_the_json_of_the_release() {
         let status = Status::from_remote_json(&released_status()).expect("a valid status");
-        assert_eq!(status.to_remote_json(), released_status());
+        let mut expected = released_status();
+        expected["is_unconfirmed"] = json!(false);
+        expected["repairs"] = json!(0);
+        expected["public"]["repairs"] = json!(0);
+        expected["public"]["unchecked_reason"] = Value::Null;
+        assert_eq!(status.to_remote_json(), expected);
     }
 
     #[test]

@@ -138,8 +138,18 @@ fn status_metrics(status: &Status) -> Vec<Metric> {
         ),
         gauge(
             "kontiki_diverged",
-            "1 if the state of the node differs from that of other voters.",
+            "1 if the node refuses requests, because its state differed again after a repair.",
             flag(status.details.diverged_at.is_some()),
+        ),
+        gauge(
+            "kontiki_repairs",
+            "Times that the node has replaced its state by that of another member since its start.",
+            status.details.repairs as f64,
+        ),
+        gauge(
+            "kontiki_unchecked",
+            "1 if the node would not notice that its state differs.",
+            flag(status.details.unchecked.is_some()),
         ),
         gauge(
             "kontiki_different_states",

@@ -6,6 +6,7 @@
 //! - `request` and `reply` contain what a client sends and receives, and `error` all errors.
 //! - `state_machine` and `replicated` contain the traits that a program implements, and `entry` the
 //!   entries that it applies. `watch` lets their queries wait, and `combined` joins two of them.
+//!   `view_hash` hashes a view of their state.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` and `json_fields` write statuses and errors as JSON.
 //! - `faults` lets the tests of a program crash nodes and cut links.
@@ -28,4 +29,5 @@ pub mod state_machine;
 pub mod status;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
+pub(crate) mod view_hash;
 pub mod watch;

@@ -17,6 +17,7 @@ use crate::api::config;
 use crate::api::error::RequestError;
 use crate::api::recorder::RequestLabel;
 use crate::api::state_machine::StateMachine;
+use crate::types::comparison_step::RepairOrder;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::Content;
 use crate::types::encoding::json::{encode, encode_exactly};
@@ -77,8 +78,8 @@ pub(crate) enum RequestKind {
     Read { query: StateQuery, is_local: bool },
     /// A membership change or a leadership transfer.
     Change(Box<ConfChange>),
-    /// A comparison of the states of all nodes.
-    Compare,
+    /// A comparison of the states of all nodes, and the repair that it orders.
+    Compare(Option<Box<RepairOrder<String>>>),
     /// A wait for a state of the node that receives it.
     Until(NodeCondition),
     /// An invalid request, and why it is invalid.
@@ -272,7 +273,7 @@ impl Request {
                 Some(RequestLabel::Command)
             }
             RequestKind::Read { query, .. } if query.may_wait() => None,
-            RequestKind::Compare | RequestKind::Until(_) => None,
+            RequestKind::Compare(_) | RequestKind::Until(_) => None,
             RequestKind::Read { .. } => Some(RequestLabel::Read),
             RequestKind::Change(_) => Some(RequestLabel::Change),
         }
@@ -293,7 +294,7 @@ impl Request {
             // Functions have no size. Ids, names and addresses have limits of their own.
             RequestKind::Read { .. }
             | RequestKind::Change(_)
-            | RequestKind::Compare
+            | RequestKind::Compare(_)
             | RequestKind::Until(_) => 0,
             RequestKind::Invalid { reason } => {
                 return Err(RequestError::Invalid { reason: reason.clone() });
@@ -426,17 +427,15 @@ impl Request {
     /// if `apply` is not deterministic. The leader also
     /// [compares them by itself](crate::guide::state_machines#comparing-the-states).
     ///
-    /// Each member adds one entry to the log for this, and an idle cluster writes nothing. These
-    /// comparisons are at least a hundred times as far apart as the slowest member needs for its hash. If no
-    /// state has a majority, the nodes repeat the comparison each 30 s, and serve again if they are equal.
+    /// Each member adds one entry to the log for this, and an idle cluster writes nothing. A requested
+    /// comparison also covers states that are too large for those of the leader, so it can pause all nodes.
     ///
     /// The `value` of the [`Reply`](crate::Reply) lists the names of the members:
     ///
-    /// - `equal`: The member has the same state as a majority of the voters.
-    /// - `different`: It has another state. If the hash proves this, it reports
-    ///   [`Health::Diverged`](crate::Health::Diverged). If no state has a majority, `equal` is empty.
-    /// - `unchecked`: It is down or late, has no state machine, or has another
-    ///   [program version](crate::Config::program_version).
+    /// - `equal`: The member has the state that counts as the reference.
+    /// - `different`: It has another state. It repairs itself, unless its state machine has no digest.
+    /// - `unchecked`: It is down or late, has no state machine, or its hash depends on its host or its
+    ///   version ([`Status::unchecked_reason`](crate::Status::unchecked_reason)).
     ///
     /// The reply arrives when all members that are up have hashed their states
     /// ([`StateMachine::digest`]), or at the timeout of the request. This costs about as much as a
@@ -461,7 +460,28 @@ impl Request {
     /// # Ok::<(), kontiki::BoxError>(())
     /// ```
     pub fn compare_states() -> Request {
-        Request::from_kind(Ok(RequestKind::Compare))
+        Request::from_kind(Ok(RequestKind::Compare(None)))
+    }
+
+    /// Creates a request that lets a member replace its state by that of the other voters, whatever its
+    /// hash is. Use it for a difference that no hash shows, or for a state without a hash.
+    ///
+    /// The reply arrives when the repair has started. The member then reports
+    /// [`Health::Repairing`](crate::Health::Repairing), and afterwards counts the repair in
+    /// [`Status::repairs`](crate::Status::repairs).
+    pub fn repair_member(name: impl Into<String>) -> Request {
+        Request::from_order(name.into(), RepairOrder::Member)
+    }
+
+    /// Creates a request that lets all other running members replace their states by that of this voter,
+    /// even if they are a majority. See [`repair_member`](Request::repair_member).
+    pub fn repair_from(reference: impl Into<String>) -> Request {
+        Request::from_order(reference.into(), RepairOrder::Reference)
+    }
+
+    fn from_order(name: String, order: fn(String) -> RepairOrder<String>) -> Request {
+        let checked = check_name(&name);
+        Request::from_kind(checked.map(|()| RequestKind::Compare(Some(Box::new(order(name))))))
     }
 
     /// Waits until this node has a [fencing token](crate::Status::fencing_token), which is the value of
@@ -547,7 +567,7 @@ impl Request {
             (RequestKind::Change(_), _) => {
                 "a membership change or leadership transfer cannot have a request id".to_string()
             }
-            (RequestKind::Compare, _) => "a comparison cannot have a request id".to_string(),
+            (RequestKind::Compare(_), _) => "a comparison cannot have a request id".to_string(),
             (RequestKind::Until(_), _) => "a wait cannot have a request id".to_string(),
             (RequestKind::Invalid { .. }, _) => return self,
         };
@@ -678,7 +698,11 @@ impl fmt::Debug for Request {
             RequestKind::Read { query: StateQuery::Bootstrap, .. } => {
                 f.write_str("Request::bootstrap()")
             }
-            RequestKind::Compare => f.write_str("Request::compare_states()"),
+            RequestKind::Compare(order) => match order.as_deref() {
+                None => f.write_str("Request::compare_states()"),
+                Some(RepairOrder::Member(name)) => write!(f, "Request::repair_member({name:?})"),
+                Some(RepairOrder::Reference(name)) => write!(f, "Request::repair_from({name:?})"),
+            },
             RequestKind::Until(condition) => write!(f, "{condition}"),
             RequestKind::Invalid { reason } => write!(f, "Request::invalid({reason:?})"),
         }
@@ -733,7 +757,7 @@ mod tests {
             }
             RequestKind::Read { query, .. } => panic!("{query:?}"),
             RequestKind::Change(conf_change) => panic!("{conf_change:?}"),
-            RequestKind::Compare => panic!("a comparison"),
+            RequestKind::Compare(_) => panic!("a comparison"),
             RequestKind::Until(condition) => panic!("{condition}"),
             RequestKind::Invalid { reason } => panic!("{reason}"),
         }

@@ -14,6 +14,7 @@ use crate::api::error::BoxError;
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::output::Output;
+use crate::types::time_limit::TimeLimit;
 
 /// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
@@ -56,8 +57,8 @@ impl std::error::Error for Undecodable {}
 /// The result of `apply` must depend only on the state and the entry. Do not use clocks, random
 /// numbers, environment variables, the iteration order of a `HashMap` or the results of I/O. Let
 /// the client determine such values and put them into the command. If the state of two nodes
-/// differs, they return different results from then on.
-/// [`Request::compare_states`](crate::Request::compare_states) detects this.
+/// differs, they return different results until the next
+/// [comparison](crate::guide::state_machines#comparing-the-states).
 ///
 /// # Panics
 ///
@@ -377,7 +378,7 @@ pub trait StateMachine: Any + Send {
     /// behind receive the snapshot instead of the log. It can have up to 64 GiB.
     ///
     /// Also called for the [initial state](crate::guide::state_machines#existing-data), after a
-    /// comparison of the states, and when the node stops, so that the next version of your program
+    /// comparison of a state below 1 MiB, and when the node stops, so that the next version of your program
     /// applies no old commands.
     ///
     /// # Errors
@@ -440,17 +441,30 @@ pub trait StateMachine: Any + Send {
         Ok(Box::new(move |out| Ok(out.write_all(&snapshot)?)))
     }
 
-    /// Returns a hash of the state, for
-    /// [`Request::compare_states`](crate::Request::compare_states). Equal states must have the same
-    /// hash on all nodes, because a node with another one refuses requests.
+    /// Returns a hash of the state, with which the nodes
+    /// [compare their states](crate::guide::state_machines#comparing-the-states). Equal states should have
+    /// the same hash on all nodes, because a node with another one replaces its state.
     ///
-    /// By default, returns `None`, and the node hashes the bytes of
-    /// [`state_view`](StateMachine::state_view) in another thread. Implement this function if equal
-    /// states can have different bytes, for example because a snapshot lists a `HashMap`.
+    /// The clients of the node wait for this function. If it takes more than 50 ms, the node calls it only
+    /// on request. So keep a checksum that each command updates if the state is large.
     ///
-    /// A difference of these bytes is only logged. Each comparison reads the whole state, so a large one
-    /// needs a fast view, a checksum that each command updates, or a long `compare_every_ms`.
+    /// By default, returns `None`. The state is then compared only on request, by the bytes of
+    /// [`state_view`](StateMachine::state_view). Equal states can have different bytes, so such a
+    /// difference is reported, and not repaired.
     fn digest(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the digest for a comparison. May fail when the limit is over.
+    #[doc(hidden)]
+    fn digest_within(&self, _: TimeLimit) -> Result<Option<u64>, BoxError> {
+        Ok(self.digest())
+    }
+
+    /// Returns the error of the last entry if it may have come from this host, and forgets it. The node
+    /// then asks the other voters whether they have failed, too. Old nodes do not answer.
+    #[doc(hidden)]
+    fn take_doubt(&mut self, _may_have_old_nodes: bool) -> Option<String> {
         None
     }
 

@@ -137,8 +137,18 @@ pub(crate) struct StatusDetails {
     pub(crate) machine_busy_for: Option<Duration>,
     /// The number of the last skipped command, unless the config accepts it.
     pub(crate) skipped_until: Option<u64>,
-    /// The comparison in which the state differed from that of the majority.
+    /// The comparison in which the state differed again after a repair.
     pub(crate) diverged_at: Option<u64>,
+    /// The comparison because of which the state needs a repair.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) differs_at: Option<u64>,
+    /// Whether the node waits for the comparison after its start.
+    #[serde(default)]
+    pub(crate) is_unconfirmed: bool,
+    #[serde(default)]
+    pub(crate) repairs: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) unchecked: Option<String>,
     /// Number of members with a different state in the last comparison.
     pub(crate) different_states: usize,
     /// Why the state machine could not create the last snapshot.
@@ -199,6 +209,18 @@ impl Status {
     /// [comparison](crate::guide::state_machines#comparing-the-states). The log names them.
     pub fn different_states(&self) -> usize {
         self.details.different_states
+    }
+
+    /// Returns how often this node has [replaced its state](crate::guide::state_machines#comparing-the-states)
+    /// by that of another member since its start.
+    pub fn repairs(&self) -> u64 {
+        self.details.repairs
+    }
+
+    /// Returns why this node would not notice that its state differs, and the remedy. `None` if it would, or
+    /// if no comparison has shown a problem yet.
+    pub fn unchecked_reason(&self) -> Option<&str> {
+        self.details.unchecked.as_deref()
     }
 
     /// Returns what the [shared structures](crate::shared) count towards

@@ -10,10 +10,11 @@ use serde::de::DeserializeOwned;
 
 use crate::threads::program_log::{self, Fields};
 use crate::types::encoding::json;
-use crate::types::encoding::shape::{Ordered, inspect};
+use crate::types::encoding::shape::inspect;
 
 pub(crate) use crate::api::state_machine::ReadResult;
 pub(crate) use crate::api::state_machine::sealed::Internal;
+pub(crate) use crate::api::view_hash::hash_view;
 pub(crate) use crate::threads::callback_guard::Process;
 pub(crate) use crate::threads::plain_mutex::PlainMutex;
 pub(crate) use crate::types::encoding::content::without_values;
@@ -38,7 +39,7 @@ where
     let text = text.and_then(|it| it.map_err(|it| it.to_string()))?;
     // Equal JSON would prove nothing, because an untagged enum confuses exactly such values.
     let compare = |copy: V| {
-        inspect(value, Ordered::Tuples)?.check_copy(&copy)?;
+        inspect(value)?.check_copy(&copy)?;
         json::check_variants(value, || Ok(copy))
     };
     let problem = match serde_json::from_str(&text).map(compare) {

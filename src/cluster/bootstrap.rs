@@ -113,6 +113,7 @@ use crate::raft::StepError;
 use crate::types::ids::{ClusterId, Index, NodeId, Term, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::membership::versions::has_repairs;
 use crate::types::membership::{Member, MemberRole, Membership};
 
 use super::context::{Context, Listening, members_payload};
@@ -606,6 +607,8 @@ fn status_of_peers(
     }
     let differ = peers.names(|peer| {
         let states = peer.profile.settings.initial_state.zip(settings.initial_state);
+        // The algorithm of the digest belongs to the feature level.
+        let states = states.filter(|_| has_repairs(peer.profile.versions.features.newest));
         peer.node.voter && is_ready(peer) && states.is_some_and(|(theirs, own)| theirs != own)
     });
     if own.voter && !differ.is_empty() {

@@ -80,6 +80,7 @@ use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::types::liveness::LivenessChange;
 use crate::types::membership::address::NodeAddress;
+use crate::types::membership::versions::has_repairs;
 use crate::types::rng::{Generators, Seed};
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
@@ -113,6 +114,7 @@ use self::standing::Standing;
 use self::succession::Succession;
 use self::wire::message::{ConfChangeRequest, Envelope, Hello, Message, Propose};
 use self::wire::outbox::Ready;
+use self::wire::state_message::StateMessage;
 
 pub use self::config::{BacklogLimit, ClusterConfig, CommandDecoder};
 pub use self::diagnostics::failure::{Failure, InputError, ObsoleteLog};
@@ -339,6 +341,20 @@ impl Cluster {
         let is_accepted = self.cx.failure.is_none() && self.cx.raft.read(id);
         self.process_events(now);
         is_accepted
+    }
+
+    /// Sends a message to a member, unless it is not verified or its release does not know the message.
+    pub fn send_state_message(&mut self, to: NodeId, message: StateMessage) {
+        let level = self.cx.peers.by_node_id(to).map(|peer| peer.profile.versions.features.newest);
+        if self.cx.failure.is_none() && level.is_some_and(has_repairs) {
+            self.cx.send(to, Message::State(message));
+        }
+    }
+
+    /// Returns whether this node is known to run a release that receives no `StateMessage`.
+    pub fn lacks_repairs(&self, node_id: NodeId) -> bool {
+        let peer = self.cx.peers.by_node_id(node_id);
+        peer.is_some_and(|peer| !has_repairs(peer.profile.versions.features.newest))
     }
 
     /// Allows the bootstrap until this time. Has no effect if this node belongs to a cluster.
@@ -572,6 +588,7 @@ impl Cluster {
             }
             Message::Stopping => self.detector.on_stopping(from, now),
             Message::Tags(tags) => cx.peers.set_tags(node_id, tags),
+            Message::State(message) => cx.outbox.ready.state_messages.push((node_id, message)),
         }
         Ok(())
     }

@@ -194,7 +194,7 @@ impl Succession {
             return cx.handover.end(Reason::Stall);
         };
         if cx.handover.reason() != Some(Reason::Stall) {
-            let problem = if hangs { "is stalled" } else { "has diverged" };
+            let problem = if hangs { "is stalled" } else { "may have a wrong state" };
             cx.warn(format!("its state machine {problem}, so it asks another voter to lead"));
         }
         start_handover(cx, Reason::Stall, successor, now);

@@ -297,8 +297,17 @@ mod for_tests {
     impl Ready {
         /// Returns whether there is no output.
         pub fn is_empty(&self) -> bool {
-            let Ready { messages, write, truncated, assembled, reads, changes, lookups, trace } =
-                self;
+            let Ready {
+                messages,
+                write,
+                truncated,
+                assembled,
+                reads,
+                changes,
+                lookups,
+                trace,
+                state_messages,
+            } = self;
             messages.is_empty()
                 && write.is_none()
                 && truncated.is_none()
@@ -307,6 +316,7 @@ mod for_tests {
                 && changes.is_empty()
                 && lookups.is_empty()
                 && trace.is_empty()
+                && state_messages.is_empty()
         }
     }
 

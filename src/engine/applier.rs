@@ -6,26 +6,25 @@
 //! committed in the meantime. A slow `apply` therefore does not delay heartbeats. The runtime may
 //! also perform such a job in the event loop (`inline_apply_ms`), which the engine does not notice.
 
-use std::{fmt, io};
-
-use crate::api::error::BoxError;
 use crate::api::reply::RequestResult;
 use crate::api::request::StateQuery;
-use crate::api::state_machine::StateView;
-use crate::rsm::{AppliedState, MachineDigest, ReplicatedState, SessionOutcome};
-use crate::types::encoding::snapshot::{self, SnapshotDraft, SnapshotSink};
-use crate::types::ids::{Index, Term};
-use crate::types::liveness::{LivenessChange, LivenessTable};
+use crate::rsm::{AppliedState, MachineDigest, NoDigest, ReplicatedState, SessionOutcome};
+use crate::types::ids::Index;
+use crate::types::liveness::LivenessChange;
 use crate::types::log_entry::{LogEntry, Payload};
-use crate::types::membership::Membership;
-use crate::types::snapshot::{Snapshot, SnapshotMeta};
-use crate::types::snapshot_data::SnapshotData;
-use crate::types::snapshot_data::SnapshotReader;
+use crate::types::snapshot::Snapshot;
+
+use super::repair::{RepairJob, RepairResult};
+use super::snapshot_job::{PendingSnapshot, SnapshotFailure, SnapshotRequest, restore};
 
 /// Work for the replicated state, in this order: restore a snapshot, apply entries, answer
 /// queries, hash the state, create a snapshot.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ApplyJob {
+    /// A step of a repair. Such a job contains nothing else.
+    pub(crate) repair: Option<Box<RepairJob>>,
+    /// The state needs a repair, because it contains this entry with an outcome that may be wrong.
+    pub(crate) wrong_since: Option<Index>,
     /// A snapshot that replaces the whole state.
     pub(crate) restore: Option<Box<Snapshot>>,
     /// Entries to apply, in log order. Empty if the engine applies the entries itself.
@@ -34,117 +33,51 @@ pub(crate) struct ApplyJob {
     pub(crate) liveness_changes: Vec<LivenessChange>,
     /// Queries to answer after the entries, with their numbers. Conditions come first.
     pub(crate) queries: Vec<(u64, StateQuery)>,
-    /// Whether to hash the state after the entries, for a comparison.
-    pub(crate) needs_digest: bool,
+    /// The comparison for which to hash the state after the entries.
+    pub(crate) digest: Option<DigestRequest>,
     /// The snapshot to create at the end.
     pub(crate) snapshot: Option<Box<SnapshotRequest>>,
+    /// Whether a member needs this snapshot for a repair, together with its digest.
+    pub(crate) is_offer: bool,
 }
 
-/// The parameters of a snapshot to create.
-#[derive(Clone, Debug)]
-pub(crate) struct SnapshotRequest {
-    /// Index and term of the last entry that the snapshot will cover.
-    pub(crate) at: (Index, Term),
-    /// The membership at that entry, and the index of the entry that contains it.
-    pub(crate) members: (Index, Membership),
-    /// The liveness of the members at that entry.
-    pub(crate) liveness: LivenessTable,
-    /// Whether the snapshot must contain the state of the state machine, because another member
-    /// needs it.
-    pub(crate) is_complete: bool,
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DigestRequest {
+    /// Whether a client has requested the comparison. Otherwise the digest has a limit of time.
+    pub(crate) is_requested: bool,
 }
 
-/// A snapshot that has not been written yet. Writing it can take long, but does not need the
-/// replicated state.
-pub(crate) struct PendingSnapshot {
-    draft: SnapshotDraft,
-    view: Option<StateView>,
-}
-
-impl PendingSnapshot {
-    /// Starts a snapshot of the current state.
-    pub(crate) fn new(
-        replica: &mut ReplicatedState,
-        request: SnapshotRequest,
-    ) -> Result<PendingSnapshot, SnapshotFailure> {
-        let failure = |error: BoxError| SnapshotFailure::Machine(error.to_string());
-        let SnapshotRequest { at, members, liveness, is_complete } = request;
-        assert_eq!(replica.applied(), at.0, "the snapshot would have a wrong index");
-        let mut draft = SnapshotDraft::new(at, members, liveness);
-        replica.on_snapshot();
-        draft.set_state(replica.encode());
-        // If the state machine's own storage were older than a complete snapshot, a restart would
-        // restore the whole state.
-        let is_persisted = replica.machine.persist(at.0).map_err(failure)?;
-        if is_persisted && !is_complete {
-            draft.set_incomplete();
-            return Ok(PendingSnapshot { draft, view: None });
-        }
-        Ok(PendingSnapshot { view: replica.machine.state_view(at.0).map_err(failure)?, draft })
-    }
-
-    /// Writes the snapshot to the sink that `create` returns. `create` receives index and term of
-    /// the last entry that the snapshot covers. Fails if `should_stop` returns `true` before a
-    /// write.
-    pub(crate) fn write<S: SnapshotSink>(
-        self,
-        create: impl FnOnce((Index, Term)) -> io::Result<S>,
-        should_stop: impl Fn() -> bool,
-    ) -> Result<Snapshot, SnapshotFailure> {
-        let sink = create(self.draft.at())?;
-        let mut encoder = self.draft.write_to(StoppableSink { sink, should_stop })?;
-        if let Some(view) = self.view
-            && let Err(error) = view(&mut encoder)
-        {
-            return Err(match encoder.take_failure() {
-                Some(error) => error.into(),
-                None => SnapshotFailure::Machine(error.to_string()),
-            });
-        }
-        Ok(encoder.finish()?)
+impl ApplyJob {
+    pub(super) fn of_repair(job: RepairJob) -> ApplyJob {
+        ApplyJob { repair: Some(Box::new(job)), ..ApplyJob::default() }
     }
 }
 
-impl fmt::Debug for PendingSnapshot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PendingSnapshot").field("draft", &self.draft).finish_non_exhaustive()
-    }
-}
-
-/// Why a snapshot could not be created.
+/// The rest of a job that has ended at a doubtful error (`doubts`). The replicated state keeps the
+/// outcomes of its last batch until the next job.
 #[derive(Debug)]
-pub(crate) enum SnapshotFailure {
-    /// The state machine has returned an error, or its state is too large.
-    Machine(String),
-    /// The snapshot could not be stored. Another attempt may succeed soon.
-    Storage(String),
+pub(crate) struct Interruption {
+    /// The entry that has failed.
+    pub(super) index: Index,
+    pub(super) error: String,
+    pub(super) liveness_changes: Vec<LivenessChange>,
+    pub(super) queries: Vec<(u64, StateQuery)>,
+    pub(super) had_snapshot: bool,
 }
 
-impl From<io::Error> for SnapshotFailure {
-    fn from(error: io::Error) -> SnapshotFailure {
-        match error.kind() {
-            io::ErrorKind::FileTooLarge => SnapshotFailure::Machine(error.to_string()),
-            _ => SnapshotFailure::Storage(error.to_string()),
-        }
-    }
+/// The queries of interrupted jobs.
+#[derive(Debug, Default)]
+pub(super) struct HeldQueries {
+    pub(super) queries: Vec<(u64, StateQuery)>,
+    /// They need the entries up to this index.
+    pub(super) needed: Index,
 }
 
-/// A sink that fails when the node stops.
-struct StoppableSink<S, F> {
-    sink: S,
-    should_stop: F,
-}
-
-impl<S: SnapshotSink, F: Fn() -> bool> SnapshotSink for StoppableSink<S, F> {
-    fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match (self.should_stop)() {
-            true => Err(io::Error::other("the node is stopping")),
-            false => self.sink.append(bytes),
-        }
-    }
-
-    fn finish(self, id: SnapshotMeta) -> io::Result<SnapshotData> {
-        self.sink.finish(id)
+impl HeldQueries {
+    pub(super) fn with(mut self, queries: Vec<(u64, StateQuery)>, needed: Index) -> HeldQueries {
+        self.queries.extend(queries);
+        self.needed = self.needed.max(needed);
+        self
     }
 }
 
@@ -164,8 +97,13 @@ pub(crate) struct ApplyResult {
     pub(crate) has_used_query_time: bool,
     /// The queries for which the job had no time left.
     pub(crate) postponed_queries: Vec<(u64, StateQuery)>,
-    /// The requested digest, or why it could not be computed. `Ok(None)` if the node has none.
-    pub(crate) digest: Option<Result<Option<MachineDigest>, String>>,
+    /// The requested digest, or why the node has none.
+    pub(crate) digest: Option<Result<MachineDigest, NoDigest>>,
+    /// The digest of the state in the snapshot, if that is an offer.
+    pub(crate) offer_digest: Option<Option<u64>>,
+    pub(crate) repair: Option<Box<RepairResult>>,
+    /// If this is set, the other fields say nothing.
+    pub(crate) interruption: Option<Box<Interruption>>,
     /// The requested snapshot, or why it could not be created.
     pub(crate) snapshot: Option<Result<PendingSnapshot, SnapshotFailure>>,
     /// Whether the state machine has stored its state itself, after a restore or after the node has
@@ -196,6 +134,8 @@ pub(crate) struct Applier {
     state: AppliedState,
     /// See `MachineHost::is_foreign`, at the start of the node.
     was_foreign: bool,
+    /// `ApplyJob::wrong_since` of the next job.
+    wrong_since: Option<Index>,
 }
 
 impl Applier {
@@ -211,7 +151,12 @@ impl Applier {
         let state =
             AppliedState { machine_index: replica.machine.contains(), ..Default::default() };
         let was_foreign = replica.machine.is_foreign();
-        Applier { mode: ApplyMode::Elsewhere { busy: false }, state, was_foreign }
+        Applier {
+            mode: ApplyMode::Elsewhere { busy: false },
+            state,
+            was_foreign,
+            wrong_since: None,
+        }
     }
 
     /// Returns whether the node has started with a stored state that may belong to another log.
@@ -242,8 +187,12 @@ impl Applier {
         mut job: ApplyJob,
         entries: impl Iterator<Item = (Index, &'a LogEntry)>,
     ) -> Result<ApplyResult, ApplyJob> {
+        job.wrong_since = self.wrong_since.take();
         match &mut self.mode {
             ApplyMode::Here { replica, outcomes } => {
+                if let Some(repair) = job.repair {
+                    return Ok(perform_repair(replica, *repair));
+                }
                 let continues = |_: &mut _, _: &mut _, _| true;
                 let outcomes = std::mem::take(outcomes);
                 let queries = &mut std::mem::take(&mut job.queries);
@@ -257,6 +206,12 @@ impl Applier {
                 Err(job)
             }
         }
+    }
+
+    /// Lets the state count as wrong from this entry on, until a repair or an equal comparison.
+    pub(super) fn mark_wrong(&mut self, index: Index) {
+        self.state.faults.diverged_at.get_or_insert(index);
+        self.wrong_since = Some(index);
     }
 
     /// Records that the thread has finished its job.
@@ -305,17 +260,34 @@ pub(crate) fn perform(
     continues: impl FnMut(&mut ReplicatedState, &mut UnreportedResults, bool) -> bool,
     has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
+    if let Some(repair) = job.repair.take() {
+        return Some(perform_repair(replica, *repair));
+    }
     let mut queries = std::mem::take(&mut job.queries);
     let entries = job.entries.iter().map(|(index, entry)| (*index, entry));
     let outcomes = Vec::with_capacity(job.entries.len());
     let result = perform_with(replica, job, entries, &mut queries, outcomes, continues, has_time);
     if result.is_none() {
+        job.wrong_since = None;
         job.restore = None;
         job.entries.retain(|(index, _)| *index > replica.applied());
         job.liveness_changes.retain(|change| change.index > replica.applied());
         job.queries = queries;
     }
     result
+}
+
+fn perform_repair(replica: &mut ReplicatedState, job: RepairJob) -> ApplyResult {
+    let mut results = UnreportedResults::default();
+    let outcome = job.perform(replica, &mut results.outcomes);
+    if matches!(outcome, Ok(RepairResult::Replaced { .. } | RepairResult::Impossible(_))) {
+        replica.machine.read_next_tick(replica.applied());
+    }
+    let result = ApplyResult { is_finished: true, ..ApplyResult::so_far(replica, results) };
+    match outcome {
+        Ok(repair) => ApplyResult { repair: Some(Box::new(repair)), ..result },
+        Err(failure) => ApplyResult { failure: Some(failure), ..result },
+    }
 }
 
 /// Returns the result of a job in which the state machine has failed. Its batch has not ended, so a
@@ -340,6 +312,18 @@ fn perform_with<'a>(
     mut has_time: impl FnMut() -> bool,
 ) -> Option<ApplyResult> {
     let mut results = UnreportedResults { outcomes, query_results: Vec::new() };
+    // The engine sends no job before a doubt is decided. A snapshot of the leader decides it, too.
+    replica.machine.end_doubt();
+    if let Some(index) = job.wrong_since {
+        replica.mark_wrong(index);
+    }
+    if job.restore.is_some() {
+        replica.held_outcomes.clear();
+        if !replica.machine.end_batch(replica.applied()) {
+            return Some(failure_without_replies(replica));
+        }
+    }
+    results.outcomes.append(&mut replica.held_outcomes);
     if let Some(snapshot) = &job.restore
         && let Err(failure) = restore(replica, snapshot, &mut results.outcomes)
     {
@@ -365,6 +349,18 @@ fn perform_with<'a>(
             replica.machine.on_liveness_change(change);
         }
         replica.machine.follow_next_tick(index);
+        if let Some(error) = replica.find_doubt() {
+            replica.held_outcomes = results.outcomes;
+            let interruption = Some(Box::new(Interruption {
+                index,
+                error,
+                liveness_changes: liveness_changes.cloned().collect(),
+                queries: std::mem::take(queries),
+                had_snapshot: job.snapshot.is_some(),
+            }));
+            let so_far = ApplyResult::so_far(replica, UnreportedResults::default());
+            return Some(ApplyResult { is_finished: true, interruption, ..so_far });
+        }
         let is_interrupted = !continues(replica, &mut results, false);
         if is_interrupted && replica.machine.end_batch(index) {
             return None;
@@ -381,7 +377,7 @@ fn perform_with<'a>(
     let machine_index = replica.machine.contains();
     let has_caught_up = first_applied < machine_index && machine_index <= replica.applied();
     let has_queries = !queries.is_empty();
-    let reads_whole_state = job.needs_digest || job.snapshot.is_some();
+    let reads_whole_state = job.digest.is_some() || job.snapshot.is_some();
     let has_more_work = has_caught_up || has_queries || reads_whole_state;
     if !continues(replica, &mut results, has_more_work && replica.applied() > first_applied) {
         return None;
@@ -411,43 +407,20 @@ fn perform_with<'a>(
     if reads_whole_state && !continues(replica, &mut results, has_queries) {
         return None;
     }
-    let digest = job.needs_digest.then(|| replica.machine_digest().map_err(|it| it.to_string()));
+    let applied = replica.applied();
+    let digest = job.digest.map(|it| replica.machine.digest_or_view(applied, it.is_requested));
+    let offer_digest = job.is_offer.then(|| replica.machine.digest(applied, true).ok());
     let snapshot = job.snapshot.as_deref().cloned().map(|it| PendingSnapshot::new(replica, it));
     Some(ApplyResult {
         is_finished: true,
         has_used_query_time,
         postponed_queries: std::mem::take(queries),
         digest,
+        offer_digest,
         snapshot,
         is_persistent,
         ..ApplyResult::so_far(replica, results)
     })
-}
-
-/// Replaces the state with a snapshot.
-fn restore(
-    replica: &mut ReplicatedState,
-    snapshot: &Snapshot,
-    outcomes: &mut Vec<SessionOutcome>,
-) -> Result<(), String> {
-    let SnapshotMeta { index, term, .. } = snapshot.id;
-    let mut restore = || {
-        let (state, mut reader) = snapshot::state(snapshot)?;
-        let machine_state = reader.as_mut().map(|reader| reader as &mut dyn io::Read);
-        replica.restore(&state, machine_state, outcomes)?;
-        // The state machine may have mistaken a read error for the end of the snapshot.
-        Ok(reader.map_or(Ok(()), SnapshotReader::finish)?)
-    };
-    restore().map_err(|error: BoxError| {
-        format!("cannot restore the state from the snapshot at {index}: {error}")
-    })?;
-    replica.set_members(&snapshot.members);
-    match replica.applied_entry() == (index, term) {
-        true => Ok(()),
-        false => {
-            Err(format!("the snapshot at {index} contains the state at {}", replica.applied()))
-        }
-    }
 }
 
 impl ApplyResult {
@@ -463,6 +436,9 @@ impl ApplyResult {
             has_used_query_time: false,
             postponed_queries: Vec::new(),
             digest: None,
+            offer_digest: None,
+            repair: None,
+            interruption: None,
             snapshot: None,
             is_persistent: false,
             failure: None,
@@ -482,9 +458,10 @@ mod tests {
     use crate::api::state_machine::StateMachine;
     use crate::api::status::{Liveness, MemberRole};
     use crate::types::encoding::command_buf::CommandBuf;
-    use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
+    use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance, Term};
     use crate::types::internal_entry::InternalEntry;
-    use crate::types::membership::Member;
+    use crate::types::liveness::LivenessTable;
+    use crate::types::membership::{Member, Membership};
     use crate::types::operation;
 
     /// A state machine that records the entries and the liveness changes that it receives.
@@ -560,7 +537,6 @@ mod tests {
         let entries = payloads.map(|payload| LogEntry { term: Term(1), payload });
         let change = |up, index| LivenessChange::new("b", up, Index(index));
         let job = ApplyJob {
-            restore: None,
             entries: (1..).map(Index).zip(entries).collect(),
             liveness_changes: vec![
                 change(false, 3),
@@ -568,9 +544,7 @@ mod tests {
                 change(true, 5),
                 change(false, 7),
             ],
-            queries: Vec::new(),
-            needs_digest: false,
-            snapshot: None,
+            ..ApplyJob::default()
         };
         (replica, job, lines)
     }

@@ -1,5 +1,7 @@
 //! The settings of an engine.
 
+use std::sync::Arc;
+
 use crate::api::config::{Config, NodeSettings};
 use crate::api::error::Error;
 use crate::cluster::BacklogLimit;
@@ -11,6 +13,7 @@ use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::SupportedVersions;
 
+use super::repair::{InMemory, RepairStorage};
 use super::requests::COMPARISON_DELAY_US;
 
 /// Size of the parts in which a received snapshot is stored, in bytes.
@@ -39,6 +42,7 @@ pub(crate) struct EngineConfig {
     /// store parts, and only if the snapshot is larger.
     pub(crate) snapshot_part_bytes: usize,
     pub(crate) persistence: Persistence,
+    pub(crate) repair_storage: Arc<dyn RepairStorage>,
     /// The secrets of the cluster, if datagrams are sealed.
     pub(crate) secrets: Option<Keyring>,
     /// Maximum length of datagrams.
@@ -123,6 +127,7 @@ impl EngineConfig {
                 Some(_) => Persistence::Disk,
                 None => Persistence::Memory,
             },
+            repair_storage: Arc::new(InMemory),
             secrets,
             datagram_limits: DatagramLimits::of_socket(settings.datagram_bytes, may_fragment),
             receive_buffer_bytes,

@@ -36,6 +36,7 @@ impl EngineConfig {
             accept_skipped_until: 0,
             snapshot_part_bytes: SNAPSHOT_PART_BYTES,
             persistence: Persistence::Memory,
+            repair_storage: std::sync::Arc::new(super::repair::InMemory),
             secrets: None,
             datagram_limits: DatagramLimits::WHOLE,
             receive_buffer_bytes: 4 << 20,
@@ -74,10 +75,6 @@ impl<T> Engine<T> {
 
     pub(crate) fn requests_mut(&mut self) -> &mut PendingRequests<T> {
         &mut self.requests
-    }
-
-    pub(crate) fn set_comparison_delay(&mut self, delay_us: Option<u64>) {
-        self.requests.comparisons.set_delay(delay_us);
     }
 
     pub(crate) fn applier_mut(&mut self) -> &mut Applier {

@@ -76,7 +76,7 @@ impl Call {
             Call::Backup | Call::Chunk(_) => return Lane::Query,
         };
         match request.kind {
-            RequestKind::Change(_) => Lane::Change,
+            RequestKind::Change(_) | RequestKind::Compare(Some(_)) => Lane::Change,
             RequestKind::Read { query: StateQuery::Watch(_), .. } => Lane::Watch,
             _ if request.is_urgent && !self.follows_commands() => Lane::Urgent,
             RequestKind::Command { .. } => Lane::Command,

@@ -29,12 +29,13 @@ use crate::api::reply::{RawReply, RequestResult};
 use crate::api::request::{Request, RequestKind, StateQuery, check_id};
 use crate::api::status::Role;
 use crate::types::command_number::CommandNumber;
+use crate::types::comparison_step::RepairOrder;
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content::Content;
 use crate::types::encoding::entry::{put_address, put_name, take_address, take_name};
 use crate::types::encoding::json::check_json;
-use crate::types::encoding::output::Output;
+use crate::types::encoding::output::{MAX_OUTPUT_BYTES, Output};
 use crate::types::encoding::reader::{Reader, put_bytes, put_varint};
 use crate::types::ids::{BootId, ClusterId, NodeId, NodeInstance};
 use crate::types::limit::Limit;
@@ -56,8 +57,6 @@ pub(super) const MAX_IN_FLIGHT: Limit<usize> = Limit::new(8_192, 16..=32);
 pub(super) const BATCH_BYTES: Limit<usize> = Limit::new(32 << 10, 16..=200);
 /// Maximum length of the part of a snapshot that one call returns, in bytes.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
-/// Maximum length of the value in a result, in bytes.
-const MAX_OUTPUT_BYTES: usize = 16 << 20;
 /// Minimum length of a hello in bytes. No answer to it is longer.
 const HELLO_BYTES: usize = 32;
 
@@ -130,6 +129,8 @@ kinds! {
         Watch = 11,
         Cancel = 12,
         Bootstrap = 13,
+        RepairMember = 14,
+        RepairFrom = 15,
     }
 }
 
@@ -319,7 +320,17 @@ pub(super) fn put_call(call: &Call, number: Option<CommandNumber>, out: &mut Vec
                 put_name(to, out);
             }
         },
-        RequestKind::Compare => start(CallKind::Compare, false),
+        RequestKind::Compare(order) => match order.as_deref() {
+            None => start(CallKind::Compare, false),
+            Some(RepairOrder::Member(name)) => {
+                start(CallKind::RepairMember, false);
+                put_name(name, out);
+            }
+            Some(RepairOrder::Reference(name)) => {
+                start(CallKind::RepairFrom, false);
+                put_name(name, out);
+            }
+        },
         RequestKind::Read { query: StateQuery::Bootstrap, .. } => start(CallKind::Bootstrap, false),
         RequestKind::Read { query: StateQuery::Watch(json), .. } => {
             start(CallKind::Watch, false);
@@ -390,6 +401,8 @@ fn take_request(kind: CallKind, from: &mut Reader<'_>) -> Result<Request, Decode
         CallKind::Remove => Request::remove_member(take_name(from)?),
         CallKind::Transfer => Request::transfer_leadership(take_name(from)?),
         CallKind::Compare => Request::compare_states(),
+        CallKind::RepairMember => Request::repair_member(take_name(from)?),
+        CallKind::RepairFrom => Request::repair_from(take_name(from)?),
         CallKind::Bootstrap => Request::bootstrap(),
         _ => return Err(DecodeError::Kind),
     };

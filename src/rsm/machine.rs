@@ -27,13 +27,17 @@ use crate::types::encoding::json::has_wide_integer;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, Term};
 use crate::types::liveness::LivenessChange;
+use crate::types::time_limit::ReadClock;
 
-use super::machine_digest::MachineDigest;
+use super::machine_digest::{DigestTimer, MachineDigest, NoDigest};
 use super::tick_requests::TickRequests;
 use super::watches::Watches;
 
 /// The start of the commands of the library's extensions (`Extension::NAME`).
 const EXTENSION_PREFIX: &[u8] = br#"{"kontiki."#;
+
+/// An extension of this size is compared only on request. It copies its state before the hash can give up.
+const MAX_COMPARED_EXTENSION_BYTES: u64 = 32 << 20;
 
 const SNAPSHOT_WITHOUT_MACHINE: &str = "the snapshot comes from a node without a state \
      machine, but this node has one: all nodes must use the same state machine";
@@ -59,6 +63,9 @@ pub(crate) struct MachineHost {
     is_foreign: bool,
     /// Why the state machine cannot apply further entries.
     failure: Option<String>,
+    /// Whether the last entry has an error that the other voters must confirm (`engine::doubts`).
+    has_doubt: bool,
+    digest_timer: DigestTimer,
     /// `Membership::token_base` at the last applied entry.
     token_base: u64,
     commit_hooks: Vec<CommitHook>,
@@ -95,6 +102,8 @@ impl MachineHost {
             is_foreign: false,
             machine,
             failure: None,
+            has_doubt: false,
+            digest_timer: DigestTimer::new(|| Duration::ZERO),
             token_base: 0,
             commit_hooks,
             monitor: Arc::default(),
@@ -130,6 +139,28 @@ impl MachineHost {
     /// further entries may be applied in this case.
     pub(crate) fn failure(&self) -> Option<&str> {
         self.failure.as_deref()
+    }
+
+    /// Sets the clock that limits the time for digests. Without one, they have no limit.
+    pub(crate) fn set_clock(&mut self, clock: ReadClock) {
+        self.digest_timer = DigestTimer::new(clock);
+    }
+
+    /// Returns the error of the entry that the state machine has just received, if it may depend on this
+    /// host. The state must then be neither read nor saved until `end_doubt`.
+    #[inline]
+    pub(super) fn find_doubt(&mut self, may_have_old_nodes: bool) -> Option<String> {
+        let error = self.machine.as_mut()?.take_doubt(may_have_old_nodes)?;
+        self.has_doubt = true;
+        Some(error)
+    }
+
+    pub(crate) fn has_doubt(&self) -> bool {
+        self.has_doubt
+    }
+
+    pub(crate) fn end_doubt(&mut self) {
+        self.has_doubt = false;
     }
 
     /// Returns the monitor of the callback that is currently running.
@@ -460,20 +491,31 @@ impl MachineHost {
         machine.state_view().map(Some)
     }
 
-    /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
-    /// state machine, or if it is ahead.
-    pub(super) fn digest(&mut self, applied: Index) -> Result<Option<MachineDigest>, BoxError> {
-        let Some(machine) = self.machine.as_ref().filter(|_| self.contains <= applied) else {
-            return Ok(None);
-        };
-        let call = self.monitor.enter(Callback::Digest, applied.0);
-        if let Some(digest) = machine.digest() {
-            return Ok(Some(MachineDigest::Ready(digest)));
+    /// Returns the digest of the state machine. A requested one has no limit of time.
+    pub(crate) fn digest(&mut self, applied: Index, is_requested: bool) -> Result<u64, NoDigest> {
+        let machine = self.machine.as_ref().filter(|_| self.contains <= applied);
+        let machine = machine.ok_or(NoDigest::NoState)?;
+        if !is_requested && self.extension_bytes > Some(MAX_COMPARED_EXTENSION_BYTES) {
+            return Err(NoDigest::TooSlow);
         }
-        drop(call);
+        let _call = self.monitor.enter(Callback::Digest, applied.0);
+        self.digest_timer.run(is_requested, |limit| machine.digest_within(limit))
+    }
+
+    /// Like `digest`, but a request gets the view to hash if the state machine has no digest.
+    pub(crate) fn digest_or_view(
+        &mut self,
+        applied: Index,
+        is_requested: bool,
+    ) -> Result<MachineDigest, NoDigest> {
+        match self.digest(applied, is_requested) {
+            Err(NoDigest::NotImplemented) if is_requested => {}
+            digest => return digest.map(MachineDigest::Ready),
+        }
         // The view may be a read transaction that sees only the stored state.
-        self.persist(applied)?;
-        Ok(self.state_view(applied)?.map(MachineDigest::OfView))
+        let view = self.persist(applied).and_then(|_| self.state_view(applied));
+        let view = view.map_err(|error| NoDigest::Failed(error.to_string()))?;
+        view.map(MachineDigest::OfView).ok_or(NoDigest::NoState)
     }
 
     /// Lets the state machine store its state itself. Returns whether it did. Fails for the same

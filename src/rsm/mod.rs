@@ -102,12 +102,13 @@ use crate::api::error::BoxError;
 use crate::api::reply::RequestResult;
 use crate::api::request::StateQuery;
 use crate::api::state_machine::StateMachine;
+use crate::types::comparison_step::ComparisonStep;
 use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::membership::Membership;
-use crate::types::membership::versions::MIN_FEATURE_LEVEL;
-use crate::types::operation::{Command, DigestReport, Operation};
+use crate::types::membership::versions::{MIN_FEATURE_LEVEL, has_repairs};
+use crate::types::operation::{Command, Operation};
 
 use self::agreed::{AgreedState, CachedReply};
 use self::machine::{MachineHost, NotApplied};
@@ -115,7 +116,7 @@ use self::own_sessions::OwnSessions;
 
 pub(crate) use comparison::{Comparison, Verdict};
 pub(crate) use limits::{ReplyLimits, SESSION_SPAN, SESSION_WINDOW};
-pub(crate) use machine_digest::{MachineDigest, initial_digest};
+pub(crate) use machine_digest::{MachineDigest, NoDigest, initial_digest};
 pub(crate) use own_sessions::SessionOutcome;
 
 /// The signs that the state machine has another state than the log prescribes. Snapshots contain
@@ -124,7 +125,8 @@ pub(crate) use own_sessions::SessionOutcome;
 pub(crate) struct StateFaults {
     /// The number of the last client entry that the state machine could not decode, or 0.
     pub(crate) skipped_until: u64,
-    /// The first comparison in which this state has diverged, until one finds it equal.
+    /// The first comparison that has required a repair of this state, until one finds that it is the
+    /// reference. It can also be an entry whose error no voter has confirmed.
     pub(crate) diverged_at: Option<Index>,
 }
 
@@ -168,6 +170,8 @@ pub(crate) struct ReplicatedState {
     cluster_created_us: u64,
     /// The newest comparison, unless a snapshot was restored since.
     comparison: Option<Arc<Comparison>>,
+    /// The outcomes of the batch that has ended with a doubt (`MachineHost::find_doubt`).
+    pub(crate) held_outcomes: Vec<SessionOutcome>,
     /// The first skipped command that no snapshot covers.
     unsaved_skip: Option<Index>,
     /// The commands that an operator skips on all nodes (`kontiki skip`). They are no faults.
@@ -194,6 +198,7 @@ impl ReplicatedState {
             feature_level: MIN_FEATURE_LEVEL,
             cluster_created_us: 0,
             comparison: None,
+            held_outcomes: Vec::new(),
             unsaved_skip: None,
             operator_skips: Vec::new(),
             last_snapshot: Default::default(),
@@ -218,10 +223,7 @@ impl ReplicatedState {
             Some(Operation::Renew { session, floor }) => {
                 self.state.renew(session, floor, &self.own, outcomes);
             }
-            Some(Operation::Compare) => {
-                self.comparison = Some(Arc::new(Comparison::new(index, term)));
-            }
-            Some(Operation::Digest(report)) => self.add_digest(report),
+            Some(Operation::Comparison(step)) => self.apply_comparison_step(step),
             // No node writes such an entry, and all nodes ignore it.
             None => {}
         }
@@ -257,21 +259,46 @@ impl ReplicatedState {
         self.state.complete(new, command, output, outcomes);
     }
 
-    /// Adds a report to its comparison, and records the verdict for this node.
-    fn add_digest(&mut self, report: DigestReport) {
-        let Some(comparison) = self.comparison.as_mut().filter(|it| it.index == report.index)
-        else {
-            return;
-        };
-        Arc::make_mut(comparison).add(report);
-        let node_id = self.own.instance().node_id;
-        // Earlier releases have also taken a hash of bytes as binding.
-        let has_bytes = report.node_id == node_id && report.digest.is_some() && !report.is_exact;
-        if comparison.has_diverged(node_id) {
-            self.state.faults.diverged_at.get_or_insert(comparison.index);
-        } else if comparison.verdict(node_id) == Verdict::Equal || has_bytes {
-            self.state.faults.diverged_at = None;
+    /// Starts or continues a comparison, and records the verdict for this node.
+    #[cold]
+    fn apply_comparison_step(&mut self, step: ComparisonStep) {
+        match (step, &mut self.comparison) {
+            (ComparisonStep::Start(start), comparison) => {
+                let new = Comparison::new(self.state.applied, self.state.term, start.order);
+                *comparison = Some(Arc::new(new));
+            }
+            (ComparisonStep::Report(report), Some(current)) if current.index == report.index => {
+                Arc::make_mut(current).add(report);
+            }
+            (ComparisonStep::Close(index), Some(current)) if current.index == index => {
+                Arc::make_mut(current).close();
+            }
+            _ => return,
         }
+        let Some(comparison) = &self.comparison else { return };
+        let node_id = self.own.instance().node_id;
+        if comparison.needs_repair(node_id) {
+            self.state.faults.diverged_at.get_or_insert(comparison.index);
+        } else if comparison.confirms(self.own.instance()) {
+            self.state.faults.diverged_at.take_if(|since| *since <= comparison.index);
+        }
+    }
+
+    /// Records that the outcome of this entry may be wrong. A later comparison decides.
+    pub fn mark_wrong(&mut self, index: Index) {
+        self.state.faults.diverged_at = Some(index);
+    }
+
+    /// See `MachineHost::find_doubt`.
+    #[inline]
+    pub fn find_doubt(&mut self) -> Option<String> {
+        self.machine.find_doubt(!has_repairs(self.feature_level))
+    }
+
+    /// Drops the verdict that this state needs a repair, because the repair is impossible.
+    pub fn keep_state(&mut self) {
+        self.state.faults.diverged_at = None;
+        self.comparison = None;
     }
 
     /// Applies a committed entry that is internal to the protocol. It must be the next one in the
@@ -375,12 +402,6 @@ impl ReplicatedState {
     /// Returns the pieces of a snapshot of the current state, without that of the state machine.
     pub fn encode(&self) -> Vec<Bytes> {
         snapshot::encode(&self.state, self.machine.has_machine())
-    }
-
-    /// Returns the digest of the state machine, or the view to hash. Returns `None` if there is no
-    /// state machine, or if it is ahead of the replicated state.
-    pub fn machine_digest(&mut self) -> Result<Option<MachineDigest>, BoxError> {
-        self.machine.digest(self.state.applied)
     }
 
     /// Records that a snapshot of the current state has started, or was restored.

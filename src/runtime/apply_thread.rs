@@ -138,8 +138,8 @@ impl ApplyThread {
     /// save the state take too long. This includes those of a state machine that is ahead of the log.
     pub(super) fn is_inline(&self, job: &ApplyJob, now: Time) -> bool {
         let is_ahead = job.entries.first().is_some_and(|(index, _)| index.0 <= self.machine_index);
-        let is_long =
-            job.restore.is_some() || job.snapshot.is_some() || job.needs_digest || is_ahead;
+        let replaces_state = job.restore.is_some() || job.repair.is_some();
+        let is_long = replaces_state || job.snapshot.is_some() || job.digest.is_some() || is_ahead;
         !self.inline_limit.is_zero() && now >= self.inline_paused_until && !is_long
     }
 
@@ -403,12 +403,12 @@ impl Worker {
                         write,
                     ));
                 }
-                let has_view = |it: &mut _| matches!(it, Ok(Some(MachineDigest::OfView(_))));
-                if let Some(Ok(Some(digest))) = result.digest.take_if(has_view) {
+                let has_view = |it: &mut _| matches!(it, Ok(MachineDigest::OfView(_)));
+                if let Some(Ok(digest)) = result.digest.take_if(has_view) {
                     let (index, view_us) = (result.state.index, result.duration_us);
                     let hash = move |should_stop: &dyn Fn() -> bool| {
                         let stopwatch = Stopwatch::start();
-                        let digest = digest.finish(should_stop).map(Some);
+                        let digest = digest.finish(should_stop);
                         let cost_us = view_us + stopwatch.elapsed().as_micros() as u64;
                         NodeInput::Hashed(Hashed { index, digest, is_exact: false, cost_us })
                     };
@@ -501,12 +501,15 @@ mod tests {
         let operations = [operation::open(OWN), command(0), command(1)];
         let entries = operations.map(|it| LogEntry { term: Term(1), payload: Payload::Client(it) });
         ApplyJob {
+            wrong_since: None,
             restore: None,
             entries: (1..).map(Index).zip(entries).collect(),
             liveness_changes: Vec::new(),
             queries: Vec::new(),
-            needs_digest: false,
+            digest: None,
             snapshot: None,
+            is_offer: false,
+            repair: None,
         }
     }
 

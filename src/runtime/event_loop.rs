@@ -34,7 +34,7 @@ use crate::client::queue::Responder;
 use crate::engine::{Applier, Engine, EngineConfig, EngineOutput, SnapshotFailure};
 use crate::raft::PersistedState;
 use crate::rsm::ReplicatedState;
-use crate::runtime::clock::Moment;
+use crate::runtime::clock::{Moment, monotonic_time};
 use crate::runtime::mailbox::{DelayedWork, Mailbox, NodeInput, RunInput};
 use crate::runtime::udp::{BoundSocket, DatagramSocket, SendError};
 use crate::storage::{Contradiction, OsFiles, Wal, detach, failed_commands, foreign_state};
@@ -52,6 +52,7 @@ use super::logging::{self, EventLogger};
 use super::os_random::{random_nonzero, random_seed};
 use super::remote::gate::{Gate, is_from_client};
 use super::remote::network::link_settings;
+use super::repair_files::RepairFiles;
 use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET, check_machine_index};
 use super::spin_limit::SpinLimit;
@@ -142,6 +143,7 @@ impl<'a> EventLoop<'a> {
         let has_callbacks = state_machine.is_some() || !commit_hooks.is_empty();
         let mut rsm =
             ReplicatedState::new(&mailbox.name, instance, state_machine, commit_hooks.to_vec());
+        rsm.machine.set_clock(monotonic_time);
         let snapshot_writer = wal.as_ref().map(Wal::snapshot_writer);
         let mut is_foreign = saved.as_ref().is_none_or(foreign_state::is_foreign_in_memory);
         if let Some((saved, writer)) = saved.as_ref().zip(snapshot_writer.as_ref()) {
@@ -170,6 +172,9 @@ impl<'a> EventLoop<'a> {
             may_fragment,
             receive_buffer_bytes,
         )?;
+        if let Some(dir) = config.node_dir(&mailbox.name) {
+            engine_config.repair_storage = Arc::new(RepairFiles::new(dir, &mailbox.name));
+        }
         engine_config.cluster.lost_log = lost_log;
         engine_config.cluster.sees_closed_ports = bound_socket.socket.keeps_errors();
         engine_config.cluster.unix_start_us = Some(super::clock::unix_time_us());

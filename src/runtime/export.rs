@@ -15,12 +15,14 @@ use std::path::{Path, PathBuf};
 
 use crate::api::config;
 use crate::api::error::{Error, retry_interrupted};
-use crate::raft::PersistedState;
+use crate::raft::log::Log;
+use crate::raft::{HardState, PersistedState};
 use crate::runtime;
 use crate::storage::detach::{self, detach, write_export};
 use crate::storage::failed_commands::{mark_skipped, read_skipped};
 use crate::storage::{self, OsFiles};
-use crate::types::ids::{Index, Term};
+use crate::types::ids::{Index, NodeId, Term};
+use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 /// The result of [`export`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,8 +132,26 @@ pub fn export(from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<Export, Er
     export_state(state, &skipped, from, to, &name)
 }
 
+/// Writes a backup of a snapshot that the node `name` has taken.
+pub(super) fn export_snapshot(
+    snapshot: Snapshot,
+    from: &Path,
+    to: &Path,
+    name: &str,
+) -> Result<Export, Error> {
+    let SnapshotMeta { index, term, .. } = snapshot.id;
+    let node_id = snapshot.members.named(name).and_then(|member| member.node_id);
+    let state = PersistedState {
+        node_id: node_id.unwrap_or(NodeId(0)),
+        hard: HardState { cluster: Some(snapshot.members.cluster), term, voted_for: None },
+        log: Log::with_base(index, term),
+        snapshot: Some(snapshot),
+    };
+    export_state(state, &[], from, to, name)
+}
+
 /// Writes the directory `to` for the node `name`. `from` is the origin of the state, for errors.
-pub(super) fn export_state(
+fn export_state(
     state: PersistedState,
     skipped: &[(Index, Term)],
     from: &Path,

@@ -17,6 +17,7 @@
 //! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
 //! | `status_publisher`, `published`, `token_waits`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
+//! | `repair_files`, `temporary_file` | the snapshots of a repair, and of a backup |
 //! | `disk_thread`, `resolver`, `task_queue` | the other threads, and the wait for a task |
 //! | `udp`, `error_queue`, `clock`, `os_random` | the socket, the time and random numbers |
 //! | `testing` | helpers for tests |
@@ -38,6 +39,7 @@ mod open_storage;
 mod os_random;
 mod published;
 pub(crate) mod remote;
+mod repair_files;
 mod resolver;
 mod resources;
 mod shortage_retry;
@@ -47,6 +49,7 @@ mod state_warnings;
 mod status_publisher;
 mod stopwatch;
 mod task_queue;
+mod temporary_file;
 #[cfg(test)]
 pub(crate) mod testing;
 mod token_waits;

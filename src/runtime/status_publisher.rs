@@ -63,7 +63,7 @@ impl<'a> StatusPublisher<'a> {
     /// one is recent.
     pub(super) fn publish(&mut self, engine: &mut Engine<Responder>, force: bool, now: Time) {
         let freshness = engine.state_freshness(now);
-        self.state_warnings.report(engine.state_faults(), engine.last_comparison());
+        self.state_warnings.report(engine.state_report(), engine.last_comparison());
         let view = engine.status();
         let role = view.role();
         let moment = |time: Time| self.started_at.plus(Duration::from_micros(time.0));
@@ -80,9 +80,15 @@ impl<'a> StatusPublisher<'a> {
         }
         status.commit_index = status.commit_index.max(commit_index);
         status.applied_index = engine.applied().0;
-        let faults = engine.state_faults();
-        status.details.skipped_until = Some(faults.skipped_until);
-        status.details.diverged_at = faults.diverged_at.map(|index| index.0);
+        let report = engine.state_report();
+        status.details.skipped_until = Some(report.skipped_until);
+        status.details.diverged_at = report.repairs.diverged_at.map(|index| index.0);
+        status.details.differs_at = report.differs_at.map(|index| index.0);
+        status.details.is_unconfirmed = report.is_unconfirmed;
+        status.details.repairs = report.repairs.count;
+        if status.details.unchecked.as_deref() != report.unchecked {
+            status.details.unchecked = report.unchecked.map(str::to_string);
+        }
         status.details.different_states =
             engine.last_comparison().map_or(0, |it| it.different.len());
         if status.details.snapshot_failure.as_deref() != engine.snapshot_failure() {

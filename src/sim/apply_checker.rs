@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -27,7 +27,9 @@ use crate::types::encoding::output::Output;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::log_entry::{LogEntry, Payload};
 use crate::types::operation::{Command, Operation};
+use crate::types::time_limit::TimeLimit;
 
+use super::flaws::SharedFlaws;
 use super::scenario::{Scenario, SimMachineFactory};
 use super::trace::shortened;
 
@@ -456,14 +458,16 @@ pub(super) struct RecordingStateMachine {
     pub(super) stores_index: bool,
     /// Stands for data from before the cluster. It is a part of the state.
     pub(super) has_initial_data: bool,
-    /// `None` if the nodes compare the bytes of the snapshots.
-    pub(super) digest_salt: Option<Arc<AtomicU64>>,
+    /// Otherwise the nodes compare the bytes of the snapshots.
+    pub(super) has_digest: bool,
+    pub(super) flaws: SharedFlaws,
     pub(super) errors: MachineErrors,
 }
 
 impl RecordingStateMachine {
     /// Restores the state from the storage, if the storage contains a state.
     pub(super) fn open(mut self) -> RecordingStateMachine {
+        self.flaws.lock().damage = 0;
         if let Some(storage) = self.storage.clone()
             && storage.lock().index > 0
         {
@@ -476,7 +480,8 @@ impl RecordingStateMachine {
 
     /// Returns the part of a snapshot before that of the wrapped state machine.
     fn head(&self) -> Vec<u8> {
-        [&self.last.to_le_bytes()[..], &[self.has_initial_data.into()]].concat()
+        let flags = self.flaws.lock().damage << 1 | u8::from(self.has_initial_data);
+        [&self.last.to_le_bytes()[..], &[flags]].concat()
     }
 
     fn apply_to_machine(&mut self, entry: &Entry) -> Value {
@@ -499,6 +504,7 @@ impl StateMachine for RecordingStateMachine {
     fn apply(&mut self, entry: &Entry) -> Value {
         let order_result = self.apply_history.lock().check_order(&self.node, entry, self.last);
         self.last = entry.index;
+        self.flaws.lock().on_command(entry.index);
         let value = self.apply_to_machine(entry);
         let mut apply_history = self.apply_history.lock();
         apply_history.record(order_result);
@@ -550,9 +556,21 @@ impl StateMachine for RecordingStateMachine {
 
     /// Covers the same data as the snapshot.
     fn digest(&self) -> Option<u64> {
-        let salt = self.digest_salt.as_ref()?.load(Ordering::Relaxed);
+        if !self.has_digest {
+            return None;
+        }
+        // Voters with different initial digests would create no cluster.
+        let salt = if self.last > 0 { self.flaws.lock().digest_salt } else { 0 };
         let state = [&self.head()[..], &self.machine.snapshot().ok()?].concat();
         Some(u64::from(crc32fast::hash(&state)) ^ salt)
+    }
+
+    fn digest_within(&self, _: TimeLimit) -> Result<Option<u64>, BoxError> {
+        Ok(self.digest())
+    }
+
+    fn take_doubt(&mut self, _: bool) -> Option<String> {
+        std::mem::take(&mut self.flaws.lock().has_doubt).then(|| "a simulated doubt".to_string())
     }
 
     fn on_liveness_change(&mut self, member: &str, liveness: status::Liveness) {
@@ -646,8 +664,10 @@ impl StateMachine for RecordingStateMachine {
         let mut head = [0; 9];
         snapshot.read_exact(&mut head)?;
         self.errors.take()?;
-        let [last @ .., has_initial_data] = head;
-        (self.last, self.has_initial_data) = (u64::from_le_bytes(last), has_initial_data == 1);
+        let [last @ .., flags] = head;
+        self.last = u64::from_le_bytes(last);
+        self.has_initial_data = flags & 1 == 1;
+        self.flaws.lock().damage = flags >> 1;
         let mut stream = WatchedStream { stream: snapshot, has_failed: false };
         let result = self.machine.restore_from(&mut stream);
         if let Err(error) = &result
@@ -695,7 +715,8 @@ mod tests {
             storage: None,
             stores_index: false,
             has_initial_data: true,
-            digest_salt: None,
+            has_digest: false,
+            flaws: SharedFlaws::default(),
             errors: MachineErrors::default(),
         }
     }

@@ -38,9 +38,10 @@ pub(super) fn check_pending(
         return Ok(());
     };
     // A node answers nothing while it waits for its first entry, for a snapshot, or for the entries
-    // that its state machine had applied before the start.
+    // that its state machine had applied before the start. Nor does it if its state may be wrong.
     let applied = node.engine.applied();
     if applied.0 == 0
+        || node.engine.holds_requests()
         || applied < node.engine.cluster().raft().log().base_index()
         || applied < thread.rsm.machine.contains()
     {

@@ -136,6 +136,7 @@ pub(crate) mod disk;
 pub(crate) mod engine_cluster;
 mod false_positives;
 mod faults;
+mod flaws;
 #[cfg(any(test, fuzzing))]
 #[doc(hidden)]
 pub mod fuzz;

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use parking_lot::Mutex;
 
@@ -21,6 +20,7 @@ use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
 use super::apply_checker::{MachineErrors, MachineStorage};
 use super::clock::Clock;
+use super::flaws::SharedFlaws;
 use super::scenario::Site;
 
 /// Size of the socket buffer. Datagrams that do not fit are lost.
@@ -121,6 +121,12 @@ const NO_FALSE_DIVERGENCE: Property = Property {
     source: "Request::compare_states: only different states are reported",
 };
 
+/// A digest that depends on the host costs a repair, and nothing else.
+const NO_FALSE_REFUSAL: Property = Property {
+    name: "No False Refusal",
+    source: "design goal: a deterministic program never gets a refusal from a comparison",
+};
+
 /// A node whose state differs gives no wrong results.
 pub(super) const DIVERGED_NODES_REFUSE: Property = Property {
     name: "Diverged Nodes Refuse",
@@ -129,17 +135,23 @@ pub(super) const DIVERGED_NODES_REFUSE: Property = Property {
 
 impl RunningNode {
     pub(crate) fn has_diverged(&self) -> bool {
-        self.engine.state_faults().diverged_at.is_some()
+        self.engine.state_report().repairs.diverged_at.is_some()
     }
 
-    /// Checks that this node has not diverged. If equal states have equal digests, also checks that
+    pub(super) fn check_no_refusal(&self) -> PropertyResult {
+        let what = || format!("{:?}", self.engine.state_report());
+        ensure(&NO_FALSE_REFUSAL, !self.has_diverged(), what)
+    }
+
+    /// Checks that this node needs no repair. If equal states have equal digests, also checks that
     /// no comparison has found a difference.
     pub(super) fn check_comparison(&self, has_exact_digests: bool) -> PropertyResult {
-        let (faults, result) = (self.engine.state_faults(), self.engine.last_comparison());
+        let report = self.engine.state_report();
+        let result = self.engine.last_comparison();
         let is_equal =
             !has_exact_digests || result.is_none_or(|result| result.different.is_empty());
-        ensure(&NO_FALSE_DIVERGENCE, is_equal && faults.diverged_at.is_none(), || {
-            format!("{faults:?}, {result:?}")
+        ensure(&NO_FALSE_DIVERGENCE, is_equal && report.differs_at.is_none(), || {
+            format!("{report:?}, {result:?}")
         })
     }
 
@@ -289,8 +301,7 @@ pub(crate) struct SimNode {
     pub(super) memory: Option<PersistedState>,
     /// The storage of the node's state machine, if the state machine has its own storage.
     pub(crate) machine_storage: Arc<Mutex<MachineStorage>>,
-    /// Changes the exact digests of its state machine, so that its state seems to differ.
-    pub(crate) digest_salt: Arc<AtomicU64>,
+    pub(crate) flaws: SharedFlaws,
     /// Whether to restore an older state of the disk as soon as this is allowed.
     pub(super) restores_old_disk: bool,
     /// Maximum additional pause between two steps, because the processor is overloaded.

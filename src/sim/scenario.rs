@@ -120,7 +120,7 @@ impl Scenario {
         }
     }
 
-    /// Returns whether the state machines have a `digest`, which makes each comparison binding.
+    /// Returns whether the state machines have a `digest`, so that a difference causes a repair.
     pub(crate) fn has_exact_digests(&self) -> bool {
         matches!(self.load, Load::Cells) && self.seed % 2 == 1
     }

@@ -5,6 +5,7 @@
 //!
 //! - `ids` and `role`: terms, indexes, times, the identity of a node, and its role.
 //! - `log_entry`, `internal_entry` and `operation`: log entries and their contents.
+//! - `comparison_step`: the operations that compare the states. `time_limit` bounds their hashes.
 //! - `command_number`: the request ids that remote clients generate.
 //! - `fingerprint`: distinguishes a retry from another command with its id.
 //! - `membership`, `conf_state` and `liveness`: the members, their node ids, and which are up.
@@ -14,6 +15,7 @@
 //! - `limit`, `rng` and `rtt`: limits that tests can lower, random numbers, and round trip times.
 
 pub mod command_number;
+pub mod comparison_step;
 pub mod conf_state;
 pub mod encoding;
 pub mod fingerprint;
@@ -34,3 +36,4 @@ pub mod snapshot;
 pub mod snapshot_data;
 #[cfg(any(test, fuzzing, feature = "sim"))]
 pub(crate) mod testing;
+pub mod time_limit;

@@ -11,12 +11,9 @@
 //!          7 | like 6, but checked
 //!         11 | like 6, with the fingerprint of the value in 4 bytes after `since`
 //!         12 | like 11, but checked
-//! compare  8 | boot id, 8 bytes | number, 8 bytes
-//! digest   9 | index | node id | program version | voters | flags | digest and cost, 8 bytes each
 //! ```
 //!
-//! A report may end before its digest or its cost. Its flags are 1 for a voter, and 2 for an exact
-//! digest. The number 0 marks a routine comparison.
+//! `comparison_step` has the kinds 8, 9 and 13 to 15.
 //!
 //! Old logs also contain the kinds 2 and 3, which are 5 and 6 without `step` and `since`. They are
 //! only decoded, and `rsm::legacy` has their rules.
@@ -35,6 +32,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::types::comparison_step::ComparisonStep;
 use crate::types::encoding::command_buf::CommandBuf;
 use crate::types::encoding::content;
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, each_varint_byte, take_varint};
@@ -51,8 +49,6 @@ const RENEW: u8 = 4;
 const ORDERED: u8 = 5;
 const DATED: u8 = 6;
 const CHECKED_AND_DATED: u8 = 7;
-const COMPARE: u8 = 8;
-const DIGEST: u8 = 9;
 const CHECKED: u8 = 10;
 const FINGERPRINTED: u8 = 11;
 const CHECKED_AND_FINGERPRINTED: u8 = 12;
@@ -74,29 +70,8 @@ pub(crate) enum Operation<'a> {
         /// All requests of the session with a lower sequence number have ended.
         floor: u64,
     },
-    /// Asks all nodes for the digests of their states after this entry.
-    Compare,
-    /// The answer of one node.
-    Digest(DigestReport),
-}
-
-/// The digest of the state of one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DigestReport {
-    /// The `Compare` entry.
-    pub index: Index,
-    pub node_id: NodeId,
-    /// The version of the node's own program.
-    pub program_version: u32,
-    /// The number of voters at `index`, and whether the node is one of them.
-    pub voters: u8,
-    pub is_voter: bool,
-    /// `None` if the node could not hash its state.
-    pub digest: Option<u64>,
-    /// Whether equal states have equal digests.
-    pub is_exact: bool,
-    /// The time that the digest has taken, in microseconds.
-    pub cost_us: Option<u64>,
+    /// A step of a comparison of the states.
+    Comparison(ComparisonStep),
 }
 
 /// A value to commit, once in its session.
@@ -134,15 +109,13 @@ impl Operation<'_> {
         match kind {
             OPEN => decode_open(rest).map(Operation::Open),
             _ if is_command(kind) => decode_command(bytes).map(Operation::Command),
-            COMPARE => decode_compare(bytes).map(|_| Operation::Compare),
-            DIGEST => decode_digest(rest).map(Operation::Digest),
             RENEW => {
                 let session = Index(take_varint(&mut rest).ok()?);
                 let floor = take_varint(&mut rest).ok()?;
                 let exact = rest.is_empty();
                 exact.then_some(Operation::Renew { session, floor })
             }
-            _ => None,
+            _ => ComparisonStep::decode(bytes).map(Operation::Comparison),
         }
     }
 }
@@ -190,40 +163,6 @@ pub(crate) fn refusal(session: Index, seq: u64) -> Bytes {
 pub(crate) fn decode_refusal(bytes: &[u8]) -> Option<(Index, u64)> {
     let Operation::Renew { session, floor } = Operation::decode(bytes)? else { return None };
     Some((session, floor.checked_sub(1)?))
-}
-
-/// The number of a comparison that no client has requested.
-pub(crate) const ROUTINE_NUMBER: u64 = 0;
-
-/// Encodes the operation that starts a comparison. Its sender recognizes it by these numbers.
-pub(crate) fn compare(boot_id: BootId, number: u64) -> Bytes {
-    [&[COMPARE][..], &boot_id.0.to_le_bytes(), &number.to_le_bytes()].concat().into()
-}
-
-/// Returns the arguments of `compare`. For other operations, it usually reads only the length.
-#[inline]
-pub(crate) fn decode_compare(bytes: &[u8]) -> Option<(BootId, u64)> {
-    let [COMPARE, numbers @ ..] = <&[u8; 17]>::try_from(bytes).ok()? else { return None };
-    let (boot_id, number) = numbers.split_first_chunk::<8>()?;
-    Some((BootId(u64::from_le_bytes(*boot_id)), u64::from_le_bytes(number.try_into().ok()?)))
-}
-
-pub(crate) fn digest(report: &DigestReport) -> Bytes {
-    let DigestReport {
-        index,
-        node_id,
-        program_version,
-        voters,
-        is_voter,
-        digest,
-        is_exact,
-        cost_us,
-    } = *report;
-    let flags = u64::from(is_voter) | u64::from(is_exact) << 1;
-    let numbers = [index.0, node_id.0, program_version.into(), voters.into(), flags];
-    let mut bytes = OperationHeader::new(DIGEST, &numbers).bytes().to_vec();
-    bytes.extend(digest.into_iter().chain(cost_us).flat_map(u64::to_le_bytes));
-    Bytes::from(bytes)
 }
 
 /// The position of a command in its session and in the log. See `Command`.
@@ -294,27 +233,6 @@ fn decode_open(rest: &[u8]) -> Option<NodeInstance> {
     let node_id = NodeId(u64::from_le_bytes(*node_id));
     let boot_id = BootId(u64::from_le_bytes(boot_id.try_into().ok()?));
     (node_id.0 != 0 && boot_id.0 != 0).then_some(NodeInstance { node_id, boot_id })
-}
-
-#[cold]
-fn decode_digest(mut rest: &[u8]) -> Option<DigestReport> {
-    let mut number = || take_varint(&mut rest).ok();
-    let (index, node_id) = (Index(number()?), NodeId(number()?));
-    let (program_version, voters) = (number()?.try_into().ok()?, number()?.try_into().ok()?);
-    let flags = number().filter(|flags| *flags <= 3)?;
-    let (is_voter, is_exact) = (flags & 1 != 0, flags & 2 != 0);
-    let (numbers @ ([] | [_] | [_, _]), []) = rest.as_chunks() else { return None };
-    let [digest, cost_us] = [0, 1].map(|at| numbers.get(at).copied().map(u64::from_le_bytes));
-    Some(DigestReport {
-        index,
-        node_id,
-        program_version,
-        voters,
-        is_voter,
-        digest,
-        is_exact,
-        cost_us,
-    })
 }
 
 #[inline(always)]
@@ -424,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn ordered_commands_and_comparisons_have_the_documented_format() {
+    fn ordered_commands_have_the_documented_format() {
         let mut checked = buf("7");
         checked.set_checked();
         let encode = |buf: &CommandBuf, id: Option<&str>| {
@@ -435,28 +353,11 @@ mod tests {
             }
             encode_command(copy, Index(1), 2, 2, Position { step: 1, since: Index(9) })
         };
-        let report = DigestReport {
-            is_exact: false,
-            index: Index(4),
-            node_id: NodeId(5),
-            program_version: 6,
-            voters: 3,
-            is_voter: true,
-            digest: Some(0x0102),
-            cost_us: None,
-        };
-        let cases: [(Bytes, &[u8]); 8] = [
+        let cases: [(Bytes, &[u8]); 4] = [
             (encode(&buf("7"), None), &[5, 1, 2, 0, 1, b'7']),
             (encode(&checked, None), &[10, 1, 2, 0, 1, b'7']),
             (encode(&buf("7"), Some("a")), &[6, 1, 2, 0, 1, 9, 1, b'a', b'7']),
             (encode(&checked, Some("a")), &[7, 1, 2, 0, 1, 9, 1, b'a', b'7']),
-            (compare(BootId(1), 2), &[8, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]),
-            (digest(&report), &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0]),
-            (
-                digest(&DigestReport { cost_us: Some(7), ..report }),
-                &[9, 4, 5, 6, 3, 1, 2, 1, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0],
-            ),
-            (digest(&DigestReport { digest: None, ..report }), &[9, 4, 5, 6, 3, 1]),
         ];
         for (bytes, expected) in cases {
             assert_eq!(bytes, expected);

@@ -9,10 +9,7 @@ use super::{
     encoding::command_buf::CommandBuf,
     ids::Index,
     membership::address::NodeAddress,
-    operation::{
-        Operation, Position, compare, decode_compare, digest, encode_command, open, renew,
-        session_and_seq,
-    },
+    operation::{Operation, Position, encode_command, open, renew, session_and_seq},
 };
 #[cfg(test)]
 use super::{
@@ -105,11 +102,7 @@ pub(crate) fn check_unique_encoding(bytes: &[u8]) {
                 None => command(buf, found.id, session, seq, floor),
             }
         }
-        Some(Operation::Compare) => {
-            let (boot_id, number) = decode_compare(bytes).expect("it is a comparison");
-            compare(boot_id, number)
-        }
-        Some(Operation::Digest(report)) => digest(&report),
+        Some(Operation::Comparison(step)) => step.encode(),
     };
     assert_eq!(&again[..], bytes, "an operation has two encodings");
 }

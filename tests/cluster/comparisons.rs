@@ -1,70 +1,45 @@
-//! Comparisons find nodes with different states.
+//! Comparisons find nodes with different states. `state_repairs` tests what follows.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
-use kontiki::{
-    BoxError, Entry, Event, Fatal, Health, Remote, Replicated, Request, Role, StateMachine,
-    StateView, prometheus,
-};
+use kontiki::{BoxError, Entry, Fatal, Replicated, Request, StateMachine, StateView};
 use log::Level;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::common::captured_log::captured_log;
-use crate::common::{
-    Cluster, ClusterBuilder, ask, ms, rejection_reason, state, until, while_repeating,
-};
+use crate::common::{Cluster, ClusterBuilder, ask, ms, until, while_repeating};
 use crate::typed_checks::has_snapshot;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Jobs {
     open: HashSet<u32>,
     owners: HashMap<u32, String>,
-    #[serde(skip)]
-    node: String,
-}
-
-#[derive(Serialize, Deserialize)]
-enum Command {
-    Add(u32),
-    /// Takes half of the jobs in the order of the hash set.
-    TakeAny,
-    /// The node with this name reads its clock.
-    ReadClock(String),
 }
 
 impl Replicated for Jobs {
-    type Command = Command;
+    type Command = u32;
     type Reply = ();
-    fn apply(&mut self, command: Command, _: &Entry) -> Result<(), Fatal> {
-        match command {
-            Command::Add(count) => {
-                self.open.extend(0..count);
-                self.owners.extend((0..count).map(|job| (job, String::new())));
-            }
-            Command::TakeAny => self.open = self.open.iter().step_by(2).copied().collect(),
-            Command::ReadClock(node) if node == self.node => {
-                self.owners.insert(0, format!("{:?}", std::time::SystemTime::now()));
-            }
-            Command::ReadClock(_) => {}
-        }
+    fn apply(&mut self, count: u32, _: &Entry) -> Result<(), Fatal> {
+        self.open.extend(0..count);
+        self.owners.extend((0..count).map(|job| (job, String::new())));
         Ok(())
     }
 }
 
 fn start(builder: ClusterBuilder) -> Cluster {
     captured_log();
-    let jobs = |name: &str| Jobs { node: name.to_string(), ..Jobs::default() };
+    let jobs = |_: &str| Jobs::default();
     let cluster = builder.configure(move |config| config.state_machine(jobs)).start();
-    cluster.commit_everywhere(0, json!({"Add": 100}));
+    cluster.commit_everywhere(0, json!(100));
     cluster
 }
 
 /// Returns the indexes of the nodes that are equal, different and unchecked.
-fn compare(cluster: &Cluster, at: usize) -> [Vec<usize>; 3] {
+pub fn compare(cluster: &Cluster, at: usize) -> [Vec<usize>; 3] {
     // A member that is marked down by mistake on a busy machine would be unchecked.
     until("all running nodes to be up", || {
         let members = cluster.status_of(at).members;
@@ -76,23 +51,11 @@ fn compare(cluster: &Cluster, at: usize) -> [Vec<usize>; 3] {
         .map(|key| value[key].as_array().expect("names").iter().map(index).collect())
 }
 
-fn patient() -> Value {
+pub fn patient() -> Value {
     json!({"failure_timeout_ms": 2000})
 }
 
-fn has_diverged(cluster: &Cluster, node: usize) -> bool {
-    matches!(cluster.status_of(node).health(), Health::Diverged { .. })
-}
-
-#[track_caller]
-fn check_refusals(cluster: &Cluster, node: usize) {
-    for request in [Command::Add(0).into(), Request::query(&()), Request::local(&())] {
-        let reason = rejection_reason(cluster.node(node), request);
-        assert!(reason.starts_with("the state of this node differs"), "{reason}");
-    }
-}
-
-fn wait_for_error(node: &str, text: &str) {
+pub fn wait_for_error(node: &str, text: &str) {
     let matches = |line: &str| line.starts_with(node) && line.contains(text);
     until(text, || captured_log().iter().any(|(level, it)| *level == Level::Error && matches(it)));
 }
@@ -102,7 +65,7 @@ fn equal_states_with_hash_tables_cause_no_alarm_under_load() {
     let mut cluster = start(ClusterBuilder::voters(3).learners(1).keys(patient()));
     let node = cluster.node(0);
     while_repeating(
-        || drop(ask(node, Command::Add(100))),
+        || drop(ask(node, 100)),
         || {
             (0..4).for_each(|at| {
                 assert_eq!(compare(&cluster, at), [vec![0, 1, 2, 3], vec![], vec![]])
@@ -155,100 +118,6 @@ fn equal_states_with_a_hash_set_in_a_flattened_enum_are_equal() {
     cluster.restart(2);
     until("the node to be ready", || cluster.status_of(2).has_rejoined());
     assert_eq!(compare(&cluster, 2)[0], [0, 1, 2]);
-}
-
-#[test]
-fn a_diverged_leader_hands_over_and_stays_unready_until_it_is_emptied() {
-    let keys = json!({"failure_timeout_ms": 2000, "snapshot_every": 50});
-    let mut cluster = start(ClusterBuilder::voters(3).named("clock").durable().keys(keys));
-    let (events, leader) = (cluster.configs[0].events(), cluster.wait_leader());
-    let (name, other) = (cluster.names[leader].clone(), (leader + 1) % 3);
-    ask(cluster.node(other), Command::ReadClock(name.clone()));
-    let [equal, different, _] = compare(&cluster, other);
-    assert_eq!((equal.len(), different), (2, vec![leader]));
-    until("the health", || has_diverged(&cluster, leader));
-    wait_for_error(&name, "restart this node with an empty directory");
-    until("the event", || {
-        events.try_iter().any(|it| matches!(it, Event::Diverged { node, .. } if node == name))
-    });
-    let status = cluster.status_of(leader);
-    assert!(status.health().is_alive() && status.is_voter());
-    assert!(prometheus(&[status]).contains(&format!("kontiki_diverged{{node=\"{name}\"}} 1")));
-    until("another leader", || equal.iter().any(|it| cluster.status_of(*it).role == Role::Leader));
-    assert!(!has_diverged(&cluster, other));
-    check_refusals(&cluster, leader);
-
-    // Snapshots replace the entries of the comparison.
-    (0..200).for_each(|_| drop(ask(cluster.node(other), Command::Add(0))));
-    cluster.drop_node(leader);
-    cluster.restart(leader);
-    until("the health after a restart", || has_diverged(&cluster, leader));
-    check_refusals(&cluster, leader);
-
-    cluster.drop_node(leader);
-    std::fs::remove_dir_all(cluster.folder(leader)).expect("the directory exists");
-    cluster.restart(leader);
-    until("the node to be ready", || cluster.status_of(leader).has_rejoined());
-    assert_eq!(compare(&cluster, leader)[0], [0, 1, 2]);
-}
-
-#[test]
-fn three_different_states_refuse_requests_until_one_is_restored() {
-    let keys = json!({"failure_timeout_ms": 2000, "compare_every_ms": 100});
-    let mut cluster = start(ClusterBuilder::voters(3).named("any").durable().keys(keys));
-    ask(cluster.node(0), Command::TakeAny);
-    for (node, name) in cluster.names.iter().enumerate() {
-        wait_for_error(name, "the states of any0, any1, any2 differ");
-        let metric = format!("kontiki_different_states{{node=\"{name}\"}} 3");
-        until(&metric, || prometheus(&[cluster.status_of(node)]).contains(&metric));
-        until("the health", || has_diverged(&cluster, node));
-        check_refusals(&cluster, node);
-    }
-    assert_eq!(compare(&cluster, 1), [vec![], vec![0, 1, 2], vec![]]);
-    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
-    let error = remote.client_request(Request::query(&())).and_then(|it| it.wait()).unwrap_err();
-    assert!(error.to_string().contains("the state of this node differs"), "{error}");
-
-    (0..3).for_each(|node| cluster.drop_node(node));
-    let (folder, old) = (cluster.folder(1), cluster.folder(1).with_file_name("old"));
-    std::fs::rename(&folder, &old).expect("the directory exists");
-    kontiki::export(&old, &folder).expect("an export");
-    cluster.restart(1);
-    until("the node to be ready", || cluster.status_of(1).health().is_ready());
-    assert_eq!(state(cluster.node(1))["open"].as_array().map(Vec::len), Some(50));
-}
-
-#[test]
-fn a_remote_client_leaves_a_node_that_differs() {
-    let cluster = start(ClusterBuilder::voters(3).named("left").keys(patient()));
-    let remote = Remote::connect(&cluster.configs[0]).expect("a client");
-    let owner = || {
-        let reply = remote.client_request(Request::query(&())).and_then(|it| it.wait());
-        reply.expect("an answer").value["owners"]["0"].clone()
-    };
-    assert_eq!(owner(), json!(""));
-    let leader = cluster.wait_leader();
-    ask(cluster.node(leader), Command::ReadClock(cluster.names[leader].clone()));
-    compare(&cluster, leader);
-    until("the health", || has_diverged(&cluster, leader));
-    (0..20).for_each(|_| assert_eq!(owner(), json!("")));
-}
-
-/// Takes half a minute, because it uses the default settings.
-#[test]
-fn by_default_a_node_that_differs_refuses_requests() {
-    let cluster = start(ClusterBuilder::voters(3).named("default").keys(patient()));
-    ask(cluster.node(0), Command::ReadClock("default1".to_string()));
-    let written_at = Instant::now();
-    while !(0..3).all(|node| cluster.status_of(node).different_states() == 1) {
-        assert!(written_at.elapsed() < Duration::from_secs(60), "no comparison within a minute");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    cluster.names.iter().for_each(|name| wait_for_error(name, "the state of default1 differs"));
-    until("the others to be ready", || {
-        [0, 2].iter().all(|it| cluster.status_of(*it).health().is_ready())
-    });
-    check_refusals(&cluster, 1);
 }
 
 /// Its view is written when the test opens the gate.

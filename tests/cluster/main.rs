@@ -63,6 +63,7 @@ mod splits;
 mod state_and_log;
 mod state_fields;
 mod state_machine;
+mod state_repairs;
 #[cfg(all(feature = "shared", target_os = "linux"))]
 mod structures;
 mod ticks;

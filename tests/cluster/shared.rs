@@ -304,3 +304,45 @@ fn a_watch_is_answered_after_a_snapshot_was_restored() {
     let answer = watch.wait().unwrap();
     assert!(answer.bytes().windows(3).any(|text| text == b"key"), "{answer:?}");
 }
+
+/// Loses its first command if the flag is set.
+struct Forgetful(bool, Shared);
+
+impl StateMachine for Forgetful {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        match std::mem::take(&mut self.0) {
+            true => Value::Null,
+            false => StateMachine::apply(&mut self.1, entry),
+        }
+    }
+    fn query(&self, query: &Value) -> Value {
+        self.1.query(query)
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        self.1.snapshot()
+    }
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.1.restore(snapshot)
+    }
+    fn watch(&self, query: &Value) -> Result<Watch, BoxError> {
+        self.1.watch(query)
+    }
+    fn take_changes(&mut self) -> Vec<Topic> {
+        StateMachine::take_changes(&mut self.1)
+    }
+    fn digest(&self) -> Option<u64> {
+        StateMachine::digest(&self.1)
+    }
+}
+
+#[test]
+fn a_node_that_lacks_a_key_gets_it_without_an_operator() {
+    let machine = |name: &str| Forgetful(name == "node2", Shared::default());
+    let keys = json!({"compare_every_ms": 100});
+    let cluster = builder(3, keys).configure(move |it| it.state_machine(machine)).start();
+    cluster.wait_voter(2);
+    remote(&cluster).map("map").put("key", &7).wait().unwrap();
+    until("the repair", || cluster.status_of(2).repairs() == 1);
+    let answer = ask(cluster.node(2), watch_of("key")).value.to_string();
+    assert!(answer.contains(r#""key""#), "{answer}");
+}

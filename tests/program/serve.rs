@@ -109,6 +109,24 @@ fn a_leader_hands_over_before_it_exits() {
 }
 
 #[test]
+fn an_operator_repairs_one_node_or_all_others() {
+    let site = Site::new(&NAMES, json!({}));
+    let _nodes = NAMES.map(|name| site.serve(name));
+    site.run("wait rejoined", 0);
+    site.run("put m k 1", 0);
+    assert_eq!(site.run("repair node1", 0), "node1 is repaired\n");
+    site.wait_status("node1 has repaired its state.");
+    let output = site.run("repair --from node1", 0);
+    assert!(
+        output.contains("node0 is repaired") && output.contains("node2 is repaired"),
+        "{output}"
+    );
+    assert_contains(&site.run("get m k", 0), r#""value":1"#);
+    assert_contains(&site.run("repair node7", 1), "node7 is no member");
+    assert_contains(&site.run("repair", 2), "NAME");
+}
+
+#[test]
 fn mistakes_are_refused_with_their_cause() {
     assert_contains(&run_in(TempDir::new().path(), ["serve"], 1), "kontiki init");
     let site = Site::new(&["a"], json!({"nodes": {"a": "a.invalid:1", "b": "b.invalid:1"}}));

@@ -14,6 +14,7 @@ mod output;
 mod owners;
 mod process;
 mod queues;
+mod repair;
 mod requests;
 mod serve;
 mod setup;
@@ -242,6 +243,17 @@ enum Command {
     },
     /// Compare the states of all members. Exits with 4 if they differ, and with 1 if any is unchecked
     Compare,
+    /// Replace the state of a member by that of the others, or all other states by that of one voter
+    ///
+    /// Each repaired node keeps its old state as a backup, `obsolete-state-INDEX` in its directory.
+    Repair {
+        /// The member whose state is replaced
+        #[arg(required_unless_present = "from", conflicts_with = "from")]
+        name: Option<String>,
+        /// The voter whose state all other members take
+        #[arg(long, value_name = "NAME")]
+        from: Option<String>,
+    },
     /// Save the state of the running cluster in a new directory
     Backup { to: PathBuf },
     /// Create the directory of the first node of a new cluster from a backup or an export
@@ -364,6 +376,7 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
         Command::Retry(jobs) => queues::retry(&session()?, &jobs),
         Command::Discard { jobs, yes } => queues::discard(&session()?, &jobs, yes),
         Command::Compare => session()?.compare(),
+        Command::Repair { name, from } => repair::run(&session()?, name, from),
         Command::Backup { to } => files::backup(&session()?.remote, &to),
         Command::Restore { backup, name, without_state } => {
             files::restore(&Config::load(file()?)?, &backup, &name, without_state)

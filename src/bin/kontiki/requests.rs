@@ -92,14 +92,14 @@ impl CliClient {
             )));
         }
         if names("equal").is_empty() {
-            let reason = "nothing was compared: most voters are late, have no state machine, \
-                          have another program version, or cannot save their state. Their logs \
-                          show which; try again if they are late";
+            let reason = "nothing was compared: most voters are late, have no state machine, or \
+                          cannot hash their state. `kontiki status` shows which; try again if they \
+                          are late";
             return Err(Failure::NothingChanged(reason.into()));
         }
         if !names("unchecked").is_empty() {
             let reason = "not all members were compared: the unchecked ones are down or late, have \
-                          no state machine, or have another program version";
+                          no state machine, or have a reason that `kontiki status` shows";
             return Err(Failure::NothingChanged(reason.into()));
         }
         Ok(())

@@ -14,8 +14,8 @@ use crate::output::{self, Failure, Outcome, clean, print, table, warn, wrap};
 use crate::requests::CliClient;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-const WAIT_INTERVAL: Duration = Duration::from_millis(100);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+pub const WAIT_INTERVAL: Duration = Duration::from_millis(100);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 /// The percentages of the limit of the shared structures from which `status` warns, and fails.
 const FULL_PERCENT: (u64, u64) = (80, 95);
@@ -130,6 +130,7 @@ fn to_text(session: &CliClient, statuses: &Statuses, width: usize) -> String {
                 notes.extend(
                     (!health.is_ready()).then(|| format!("{name}: {}", problem(status, members))),
                 );
+                notes.extend(state_notes(status));
             }
             Err(error) => {
                 row.extend(["-", "-", "-", "-", "no answer"].map(String::from));
@@ -147,8 +148,8 @@ fn to_text(session: &CliClient, statuses: &Statuses, width: usize) -> String {
     }
     if let Some(count @ 1..) = newest.map(Status::different_states) {
         notes.push(format!(
-            "The states of the members differ: the last comparison found {count} without the state \
-             of a majority. `kontiki compare` and the log name them"
+            "The states of the members have differed: the last comparison found {count} with another \
+             state. The log names them, and `kontiki compare` shows whether they still differ"
         ));
     }
     let mut blockers = statuses.values().flatten().map(Status::version_blockers);
@@ -162,6 +163,23 @@ fn to_text(session: &CliClient, statuses: &Statuses, width: usize) -> String {
     notes.extend(nearly_full(statuses, FULL_PERCENT.0));
     notes.push(summary(statuses));
     fit_table(rows, width) + "\n" + &String::from_iter(notes.iter().map(|it| wrap(it, width)))
+}
+
+/// Describes the repairs of a node, and why it is unchecked.
+fn state_notes(status: &Status) -> impl Iterator<Item = String> {
+    let name = &status.node;
+    let repairs = match status.repairs() {
+        0 => None,
+        1 => {
+            Some(format!("{name} has repaired its state. Its log names the backup of the old one"))
+        }
+        count => {
+            Some(format!("{name} has repaired its state {count} times. Its log has the details"))
+        }
+    };
+    let unchecked =
+        status.unchecked_reason().map(|it| format!("The state of {name} is unchecked: {it}"));
+    repairs.into_iter().chain(unchecked)
 }
 
 /// Describes why a node is not ready. Its health does not show that it has lost its log.

@@ -6,13 +6,16 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::cluster::peers::settings::Settings;
-use crate::raft::message::{AppendEntries, InstallSnapshot, RaftMessage};
+use crate::cluster::wire::state_message::StateMessage;
+use crate::raft::message::{AppendEntries, RaftMessage};
 use crate::types::ids::{ClusterId, Index, NodeInstance, Term};
 use crate::types::liveness::Tags;
 use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::SupportedVersions;
 use crate::types::membership::{ConfChange, MAX_MEMBERS, Membership};
+use crate::types::snapshot::SnapshotMeta;
+use crate::types::snapshot_data::SnapshotData;
 
 /// A message with its sender and recipient.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -53,6 +56,8 @@ pub enum Message {
     Stopping,
     /// The tags of the sender, for the leader. They are too long for a `Hello`.
     Tags(Tags),
+    /// A message about the state of the state machine, for the engine.
+    State(StateMessage),
 }
 
 impl Message {
@@ -72,18 +77,20 @@ impl Message {
         }
     }
 
-    /// Returns the chunk of a snapshot in the message, if it contains one.
-    pub fn chunk(&self) -> Option<&InstallSnapshot> {
+    /// Returns the part of a snapshot in the message, if it contains one.
+    pub fn snapshot_data(&self) -> Option<&SnapshotData> {
         match self {
-            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(chunk),
+            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(&chunk.data),
+            Message::State(StateMessage::Chunk(chunk)) => Some(&chunk.data),
             _ => None,
         }
     }
 
-    /// Returns the chunk of a snapshot in the message, if it contains one.
-    pub fn chunk_mut(&mut self) -> Option<&mut InstallSnapshot> {
+    /// Like `snapshot_data`, and also returns the snapshot to which the part belongs.
+    pub fn snapshot_data_mut(&mut self) -> Option<(SnapshotMeta, &mut SnapshotData)> {
         match self {
-            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(chunk),
+            Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some((chunk.id, &mut chunk.data)),
+            Message::State(StateMessage::Chunk(chunk)) => Some((chunk.id, &mut chunk.data)),
             _ => None,
         }
     }
@@ -108,7 +115,8 @@ impl Message {
             | Message::ConfChangeReply(_)
             | Message::Removed(_)
             | Message::Stopping
-            | Message::Tags(_) => true,
+            | Message::Tags(_)
+            | Message::State(_) => true,
             Message::Hello(_)
             | Message::Bootstrapped(_)
             | Message::MembershipHint(_)
@@ -118,7 +126,9 @@ impl Message {
 
     /// Returns whether the message needs the ordered channel. All others may be lost.
     pub fn is_ordered(&self) -> bool {
-        self.append().is_some() || self.chunk().is_some() || matches!(self, Message::Propose(_))
+        self.append().is_some()
+            || self.snapshot_data().is_some()
+            || matches!(self, Message::Propose(_))
     }
 
     /// Returns the approximate length of the entries, commands or snapshot data, in bytes.
@@ -128,7 +138,7 @@ impl Message {
                 append.entries.iter().map(LogEntry::size_bytes).sum()
             }
             Message::Propose(propose) => propose.operations.iter().map(Bytes::len).sum(),
-            _ => self.chunk().map_or(0, |chunk| chunk.data.length() as usize),
+            _ => self.snapshot_data().map_or(0, |data| data.length() as usize),
         }
     }
 }

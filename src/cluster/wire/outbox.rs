@@ -14,8 +14,9 @@ use ::core::net::SocketAddr;
 use bytes::Bytes;
 
 use crate::cluster::diagnostics::trace::TraceRecord;
+use crate::cluster::wire::state_message::StateMessage;
 use crate::raft::write_tracker::WriteRequest;
-use crate::types::ids::{Index, WriteNumber};
+use crate::types::ids::{Index, NodeId, WriteNumber};
 use crate::types::limit::Limit;
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::SnapshotMeta;
@@ -99,6 +100,8 @@ pub struct Ready {
     pub reads: Vec<ReadState>,
     /// Replies to configuration changes that this node has requested.
     pub changes: Vec<ConfChangeReply>,
+    /// Messages about the states of other members, with their senders.
+    pub state_messages: Vec<(NodeId, StateMessage)>,
     /// Host names to resolve. The caller passes the results to `Cluster::resolved`.
     pub lookups: Vec<NodeAddress>,
     /// Events for the log and for subscribers.
@@ -109,6 +112,7 @@ impl Ready {
     /// Drops the content and keeps the buffers.
     pub fn clear(&mut self) {
         self.messages.clear();
+        self.state_messages.clear();
         self.write = None;
         self.truncated = None;
         self.assembled = None;

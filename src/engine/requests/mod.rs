@@ -17,7 +17,7 @@
 //! - A comparison of the states is accepted when this node finds it committed (`comparisons`).
 //!
 //! While the cluster is split (`cluster::splits`), commands and linearizable queries end at once.
-//! While the state of this node has diverged (`rsm::comparison`), local queries do so, too.
+//! While the state of this node may be wrong, they wait or end together with local queries (`Admission`).
 //!
 //! Each request ends with a reply or an error, at the latest at its deadline. The error is
 //! `Unknown` if the request may have taken effect. After any other error, the request certainly has
@@ -39,13 +39,16 @@ use crate::types::ids::{Index, NodeInstance, Term, Time};
 use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
 
 use self::commands::Commands;
-use self::comparisons::Comparisons;
 use self::conf_changes::ConfChanges;
 use self::queries::{ExpiredQuery, Queries, WaitsFor};
 
 pub(crate) use self::comparison_schedule::COMPARISON_DELAY_US;
+pub(super) use self::comparisons::Comparisons;
 pub(crate) use self::comparisons::{ComparisonResult, Hashed};
 pub(crate) use self::queries::JOB_QUERIES_US;
+
+/// The cause of a timeout while the requests are held.
+const STATE_IS_CHECKED: &str = "this node checks or repairs its state";
 
 /// The time at which a request ends without a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,6 +138,15 @@ pub(crate) struct TimeoutCauses<'a> {
     pub(crate) unsaved: Option<&'a str>,
 }
 
+/// The treatment of commands and queries, according to the state of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Open,
+    /// No command is sent. The engine holds the queries back.
+    Held,
+    Refused,
+}
+
 /// All requests that have not been answered yet. `T` identifies a request.
 #[derive(Debug)]
 pub(crate) struct PendingRequests<T> {
@@ -143,7 +155,7 @@ pub(crate) struct PendingRequests<T> {
     pub(crate) queries: Queries<T>,
     pub(crate) conf_changes: ConfChanges<T>,
     pub(super) comparisons: Comparisons<T>,
-    has_diverged: bool,
+    admission: Admission,
     /// The results of requests that have ended.
     results: Vec<(T, RequestResult)>,
 }
@@ -162,8 +174,8 @@ impl<T> PendingRequests<T> {
             commands: Commands::new(own, timeout_us, retry_interval_us),
             queries: Queries::new(retry_interval_us),
             conf_changes: ConfChanges::new(retry_interval_us),
-            comparisons: Comparisons::new(own.boot_id, timeout_us, retry_interval_us),
-            has_diverged: false,
+            comparisons: Comparisons::new(own, timeout_us, retry_interval_us),
+            admission: Admission::Open,
             results: Vec::new(),
         }
     }
@@ -176,13 +188,14 @@ impl<T> PendingRequests<T> {
     /// Adds a request. An invalid request ends immediately.
     pub(crate) fn add(&mut self, ticket: T, request: Request, now: Time) {
         let deadline = self.deadline_of(&request, now);
+        let has_diverged = self.admission == Admission::Refused;
         match request.kind {
-            RequestKind::Command { .. } if self.has_diverged => {
+            RequestKind::Command { .. } if has_diverged => {
                 self.results.push((ticket, Err(diverged())));
             }
             // A backup needs a lookup that finds nothing.
             RequestKind::Read { query, .. }
-                if self.has_diverged && !matches!(query, StateQuery::Id(_)) =>
+                if has_diverged && !matches!(query, StateQuery::Id(_)) =>
             {
                 self.results.push((ticket, Err(diverged())));
             }
@@ -196,7 +209,9 @@ impl<T> PendingRequests<T> {
                 self.queries.add(ticket, deadline, query, is_local);
             }
             RequestKind::Change(change) => self.conf_changes.add(ticket, deadline, *change),
-            RequestKind::Compare => self.comparisons.add(ticket, deadline),
+            RequestKind::Compare(order) => {
+                self.comparisons.add(ticket, deadline, order.map(|it| *it))
+            }
             RequestKind::Until(condition) => {
                 let reason = format!("only a RaftNode answers {condition}");
                 self.results.push((ticket, Err(RequestError::Invalid { reason })));
@@ -208,11 +223,18 @@ impl<T> PendingRequests<T> {
     }
 
     /// Ends the requests whose deadlines have passed, and the configuration changes that can be
-    /// answered.
-    pub(crate) fn end_due(&mut self, cluster: &Cluster, causes: TimeoutCauses<'_>, now: Time) {
+    /// answered. Returns whether a comparison has ended.
+    pub(crate) fn end_due(
+        &mut self,
+        cluster: &Cluster,
+        causes: TimeoutCauses<'_>,
+        now: Time,
+    ) -> bool {
         let TimeoutCauses { is_machine_busy, is_stopping, unsaved } = causes;
         let unsaved = unsaved.map(|reason| format!("the initial state cannot be saved: {reason}"));
         let own_cause = is_stopping.then_some("this node is stopping").or(unsaved.as_deref());
+        let held = (self.admission == Admission::Held).then_some(STATE_IS_CHECKED);
+        let own_cause = own_cause.or(held.filter(|_| cluster.raft().leader().is_some()));
         let late = |missing: &str, deadline| match own_cause {
             Some(cause) => timeout_error(missing, deadline, cause),
             None => deadline_error(cluster, missing, deadline, now),
@@ -226,7 +248,7 @@ impl<T> PendingRequests<T> {
         }
         for ExpiredQuery { ticket, deadline, waits_for } in self.queries.take_expired(now) {
             let reason = match waits_for {
-                _ if unsaved.is_some() => None,
+                _ if unsaved.is_some() || held.is_some() => None,
                 WaitsFor::StateMachine if is_machine_busy => Some("the state machine is busy"),
                 WaitsFor::Condition if cluster.raft().leader().is_some() => {
                     Some("its condition was not met")
@@ -246,7 +268,7 @@ impl<T> PendingRequests<T> {
             let deadline = change.deadline;
             self.results.push(change.end(|| late("carried out", deadline)));
         }
-        self.comparisons.end_due(cluster, &mut self.results, now);
+        self.comparisons.end_due(cluster, &mut self.results, now)
     }
 
     /// Sends all requests that are due. `session_age` is the number of client entries since the
@@ -259,12 +281,12 @@ impl<T> PendingRequests<T> {
         now: Time,
     ) {
         self.release_queries();
-        // These entries come first, because commands can use up all room in the log.
-        self.comparisons.send(cluster, now);
         match cluster.service() {
             Service::Open => {
                 self.queries.send(cluster, now);
-                self.commands.send(cluster, session_age, room, now);
+                if self.admission != Admission::Held {
+                    self.commands.send(cluster, session_age, room, now);
+                }
             }
             Service::Delayed(_) => {}
             Service::Refused(split) => {
@@ -278,15 +300,18 @@ impl<T> PendingRequests<T> {
         self.conf_changes.send(cluster, now);
     }
 
-    /// Ends all commands and queries if the state of this node has just diverged, and refuses new
-    /// ones as long as this lasts.
-    pub(super) fn follow_divergence(&mut self) {
-        let had_diverged = self.has_diverged;
-        self.has_diverged = self.comparisons.diverged_at().is_some();
-        if self.has_diverged && !had_diverged {
-            self.results.extend(self.commands.take_all().map(|command| command.fail(diverged)));
-            self.results.extend(self.queries.take_all().map(|it| (it, Err(diverged()))));
+    /// The start of a refusal ends all commands and queries.
+    pub(super) fn set_admission(&mut self, admission: Admission) {
+        let previous = std::mem::replace(&mut self.admission, admission);
+        if admission == Admission::Refused && previous != admission {
+            self.end_for_wrong_state();
         }
+    }
+
+    /// Ends all commands and queries, because a state that differs would answer them.
+    pub(super) fn end_for_wrong_state(&mut self) {
+        self.results.extend(self.commands.take_all().map(|command| command.fail(diverged)));
+        self.results.extend(self.queries.take_all().map(|it| (it, Err(diverged()))));
     }
 
     /// Ends the commands for which the feature level of the cluster is too low. The state of this
@@ -312,7 +337,7 @@ impl<T> PendingRequests<T> {
     /// Returns when to call `send` next.
     pub(crate) fn next_attempt_at(&self) -> Time {
         let times = [
-            self.commands.next_attempt_at(),
+            self.commands.next_attempt_at().filter(|_| self.admission != Admission::Held),
             self.queries.retry_at(),
             self.conf_changes.next_attempt_at(),
             self.comparisons.next_attempt_at(),
@@ -350,7 +375,7 @@ impl<T> PendingRequests<T> {
         if let (Some(fresh_at), Ok(reply)) = (query.fresh_at, &mut result) {
             reply.set_age_us(now.since(fresh_at));
         }
-        if self.has_diverged && result.is_ok() {
+        if self.admission == Admission::Refused && result.is_ok() {
             result = Err(diverged());
         }
         self.results.push((query.ticket, result));

@@ -1,31 +1,15 @@
 //! Turns the snapshot of a running node into a directory with which a new cluster can start.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-
-use parking_lot::Mutex;
 
 use crate::api::error::Error;
-use crate::raft::log::Log;
-use crate::raft::{HardState, PersistedState};
-use crate::runtime::export::{Export, create_empty, export_state, file_type, temporary_path};
+use crate::runtime::export::{Export, create_empty, export_snapshot, file_type, temporary_path};
+use crate::runtime::temporary_file::data_in_file;
 use crate::storage::OsFiles;
 use crate::types::encoding::snapshot;
-use crate::types::ids::NodeId;
 use crate::types::snapshot::SnapshotMeta;
-use crate::types::snapshot_data::{ReadAt, SnapshotData};
-
-struct SharedFile(Mutex<File>);
-
-impl ReadAt for SharedFile {
-    fn read_exact_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let mut file = self.0.lock();
-        file.seek(SeekFrom::Start(offset))?;
-        file.read_exact(buffer)
-    }
-}
 
 /// Removes a directory when it is dropped.
 struct TemporaryDir {
@@ -77,7 +61,7 @@ impl Download {
     /// Verifies the snapshot of the node `name`, and writes the backup.
     pub(super) fn finish(self, id: SnapshotMeta, name: &str) -> Result<Export, Error> {
         let Download { file, checksum, length, to, dir } = self;
-        let data = SnapshotData::in_file(Arc::new(SharedFile(Mutex::new(file))), 0, length);
+        let data = data_in_file(file, length);
         let opened = snapshot::open(id, data, checksum.finalize()).map_err(|it| dir.error(it))?;
         let snapshot = opened.map_err(|error| Error::Storage {
             file: format!("the snapshot of {name}"),
@@ -85,15 +69,7 @@ impl Download {
             problem: format!("it is invalid ({})", error.name()),
             remedy: "use the version of this program that the cluster runs".to_string(),
         })?;
-        let node_id = snapshot.members.named(name).and_then(|member| member.node_id);
-        let cluster = Some(snapshot.members.cluster);
-        let state = PersistedState {
-            node_id: node_id.unwrap_or(NodeId(0)),
-            hard: HardState { cluster, term: id.term, voted_for: None },
-            log: Log::with_base(id.index, id.term),
-            snapshot: Some(snapshot),
-        };
-        export_state(state, &[], &dir.path, &to, name)
+        export_snapshot(snapshot, &dir.path, &to, name)
     }
 }
 

@@ -149,7 +149,8 @@ impl Host for NodeHost {
     fn pong(&self) -> Pong {
         let (status, cluster) = (self.node().status(), self.mailbox.published.lock().cluster);
         // Clients prefer any other node to one without a leader.
-        let is_working = status.details.diverged_at.is_none() && status.leader.is_some();
+        let differs = status.details.diverged_at.or(status.details.differs_at).is_some();
+        let is_working = !differs && status.leader.is_some();
         let role =
             if is_working || status.role != Role::Leader { status.role } else { Role::Follower };
         let voters = status.members.into_iter().filter(|member| member.is_voter());

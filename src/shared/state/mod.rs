@@ -31,8 +31,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::client::extension::{Internal, ReadResult};
-use crate::{BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Topic, Watch};
+use crate::client::extension::{Internal, ReadResult, hash_view};
+use crate::{
+    BoxError, Combined, Entry, Extension, Fatal, Liveness, Replicated, Restorable, TimeLimit,
+    Topic, Watch,
+};
 
 use self::claims::{Claim, Claims, Details, Resource, SavedClaim};
 use self::counters::Counters;
@@ -482,6 +485,15 @@ impl Replicated for Shared {
             answer => answer.ok(),
         };
         Ok(Ok(format::to_output(&answer.as_slice())))
+    }
+
+    fn digest(&self) -> Option<u64> {
+        self.digest_within(TimeLimit::NONE).ok()?
+    }
+
+    /// Equal states have equal snapshots.
+    fn digest_within(&self, limit: TimeLimit) -> Result<Option<u64>, BoxError> {
+        hash_view(self.state_view()?, || limit.is_over()).map(Some)
     }
 
     fn on_new_cluster(&mut self, _: Internal) {

@@ -434,7 +434,7 @@ fn start_with_newest_config(world: &mut SimWorld) -> StepResult {
 pub(crate) struct Recovery {
     pub(super) recovery_us: u64,
     /// Whether the cluster has stopped because too many voters have lost their memory.
-    pub(super) stopped: bool,
+    pub(crate) stopped: bool,
 }
 
 fn recovery_violation(world: &SimWorld, what: &str, within_us: u64) -> Box<super::Violation> {

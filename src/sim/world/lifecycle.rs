@@ -109,10 +109,8 @@ impl SimWorld {
             node,
             last: 0,
             has_initial_data: self.scenario.has_initial_data(node_index),
-            digest_salt: self
-                .scenario
-                .has_exact_digests()
-                .then(|| Arc::clone(&self.nodes[node_index].digest_salt)),
+            has_digest: self.scenario.has_exact_digests(),
+            flaws: Arc::clone(&self.nodes[node_index].flaws),
             storage,
             stores_index,
             errors,

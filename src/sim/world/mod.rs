@@ -205,7 +205,7 @@ impl SimWorld {
             running: None,
             memory: None,
             machine_storage: Arc::default(),
-            digest_salt: Arc::default(),
+            flaws: Arc::default(),
             restores_old_disk: false,
             max_overload_us: 0,
             clock_rate: TRUE_RATE,

@@ -83,7 +83,7 @@ impl SimWorld {
     }
 
     /// Makes the first clients remote ones. They get the first config file.
-    pub(in crate::sim) fn start_remote_clients(&mut self) {
+    pub(crate) fn start_remote_clients(&mut self) {
         let nodes = Vec::from_iter(0..self.scenario.first_spare());
         for _ in 0..self.scenario.remote_client_count() {
             let process = self.new_remote(&nodes);

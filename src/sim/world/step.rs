@@ -1,8 +1,6 @@
 //! A step of a node. Executes the output of the engine like the event loop of a real node, and
 //! checks all properties.
 
-use std::sync::atomic::Ordering;
-
 use crate::cluster::diagnostics::trace::TraceEvent;
 use crate::cluster::wire::codec::decode_message;
 use crate::cluster::wire::message::Envelope;
@@ -74,8 +72,11 @@ impl SimWorld {
         self.verify(Some(node_index), bounds_result)?;
         self.verify(Some(node_index), contact_result)?;
         self.verify(Some(node_index), sleep_result)?;
-        if self.nodes.iter().all(|node| node.digest_salt.load(Ordering::Relaxed) == 0) {
-            self.verify(Some(node_index), comparison_result)?;
+        if self.nodes.iter().all(|node| !node.flaws.lock().was_damaged) {
+            self.verify(Some(node_index), running.check_no_refusal())?;
+            if self.nodes.iter().all(|node| !node.flaws.lock().may_cause_repairs()) {
+                self.verify(Some(node_index), comparison_result)?;
+            }
         }
         let versions_result = self.check_versions(node_index);
         self.verify(Some(node_index), versions_result)?;

@@ -80,6 +80,7 @@ impl Network for FaultyNetwork {
         config.cluster.max_feature_level = self.max_feature_level;
         config.cluster.versions.features.newest = self.newest_feature_level;
         config.comparison_delay_us = self.comparison_delay_us;
+        config.cluster.has_machine |= self.comparison_delay_us.is_some();
         config.secrets.clone_from(&self.secrets);
     }
 

@@ -1,5 +1,7 @@
 //! The comparisons of the states that the leader starts by itself.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -8,9 +10,9 @@ use crate::engine::Applier;
 use crate::engine::requests::COMPARISON_DELAY_US;
 use crate::rsm::ReplicatedState;
 use crate::sim::harness::SECOND;
+use crate::types::comparison_step::{ComparisonStep, DigestReport};
 use crate::types::ids::{Index, NodeId};
-use crate::types::operation::{self, DigestReport};
-use crate::{Entry, Fatal, Replicated};
+use crate::{Entry, Fatal, Replicated, Request};
 
 #[derive(Serialize, Deserialize)]
 struct Sum(u64);
@@ -77,32 +79,40 @@ fn the_slowest_member_spends_a_hundredth_of_its_time_on_comparisons() {
         is_voter: false,
         digest: Some(1),
         cost_us: Some(2 * SECOND),
+        standing: None,
     };
-    cluster.node_cluster_mut(leader).propose(operation::digest(&report)).expect("a leader");
+    cluster
+        .node_cluster_mut(leader)
+        .propose(ComparisonStep::Report(report).encode())
+        .expect("a leader");
     assert!((199..=200).contains(&seconds_until_comparison(&mut cluster)));
     assert_eq!(seconds_until_comparison(&mut cluster), 30);
 }
 
 #[test]
-fn a_routine_comparison_of_exact_digests_marks_a_node_as_diverged() {
-    let (mut cluster, _) = start([1, 0, 0]);
+fn a_routine_comparison_repairs_a_node_and_one_more_confirms_this() {
+    let (mut cluster, leader) = start([1, 0, 0]);
     seconds_until_comparison(&mut cluster);
     cluster.run_for(10 * SECOND);
-    assert_eq!(cluster.nodes[0].last_comparison().expect("a result").different, ["node0"]);
-    let has_diverged = |node: usize| cluster.nodes[node].state_faults().diverged_at.is_some();
-    assert_eq!([0, 1, 2].map(has_diverged), [true, false, false]);
-    assert_ne!(cluster.wait_for_leader(None), 0);
+    assert_eq!(cluster.nodes[1].last_comparison().expect("a result").different, ["node0"]);
+    let repairs = |node: usize| cluster.nodes[node].state_report().repairs.count;
+    assert_eq!([0, 1, 2].map(repairs), [1, 0, 0]);
+
+    cluster.run_for(40 * SECOND);
+    assert_eq!(cluster.nodes[0].last_comparison().map(|it| it.equal.len()), Some(3));
+    let last_index = cluster.node_cluster(leader).raft().log().last_index();
+    cluster.run_for(100 * SECOND);
+    assert_eq!(cluster.node_cluster(leader).raft().log().last_index(), last_index);
 }
 
 #[test]
-fn an_idle_cluster_repeats_the_comparison_while_a_node_differs() {
-    let (mut cluster, _) = start([1, 0, 0]);
-    seconds_until_comparison(&mut cluster);
-    cluster.run_for(10 * SECOND);
-    // This node cannot ask for the next comparison, as if it had missed its verdict.
-    cluster.nodes[0].set_comparison_delay(None);
-    for _ in 0..3 {
-        let before = last_comparison(&cluster);
-        cluster.run_until(31 * SECOND, |cluster| last_comparison(cluster) != before);
-    }
+fn an_order_that_arrives_late_repairs_its_member_once() {
+    let (mut cluster, leader) = start([0; 3]);
+    let (sender, member) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.run_for(SECOND);
+    cluster.network.faults.delay = (Duration::from_millis(40), Duration::from_millis(40));
+    cluster.request(sender, Request::repair_member(format!("node{member}")));
+    cluster.run_for(20 * SECOND);
+    assert!(cluster.answer(0).is_ok());
+    assert_eq!(cluster.nodes[member].state_report().repairs.count, 1);
 }

@@ -139,7 +139,8 @@ fn an_outdated_level_rises_at_once_and_requests_wait_for_it() {
             match &entry.payload {
                 Payload::Internal(it) => levels.extend(it.members().map(|it| it.versions.features)),
                 Payload::Client(bytes) => {
-                    let is_comparison = Operation::decode(bytes) == Some(Operation::Compare);
+                    let is_comparison =
+                        matches!(Operation::decode(bytes), Some(Operation::Comparison(_)));
                     let needs_level = is_comparison || session_and_seq(bytes).is_some();
                     assert!(!needs_level || levels.last() == Some(&5), "entry {index}: {levels:?}");
                 }

@@ -373,6 +373,7 @@ fn show(flight: &Flight, word: &str) -> Option<String> {
         Message::Hello(_)
         | Message::Raft(RaftMessage::Heartbeat(_) | RaftMessage::HeartbeatReply(_)) => return None,
         Message::Tags(tags) => format!("{tags:?}"),
+        Message::State(message) => format!("{message:?}"),
         Message::Bootstrapped(m) if m.first => format!("members {}", m.members.members.len()),
         Message::Bootstrapped(m) => format!("without record, members {}", m.members.members.len()),
         Message::Raft(RaftMessage::PreVote(m)) => {

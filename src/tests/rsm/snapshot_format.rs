@@ -1,10 +1,10 @@
 //! Tests of the snapshot format, field by field, and of fields with impossible values.
 
 use crate::rsm::{ReplicatedState, ReplyLimits};
+use crate::types::comparison_step::{ComparisonStart, ComparisonStep, DigestReport, StateStanding};
 use crate::types::encoding::reader::put_varint;
 use crate::types::ids::{Index, NodeId, Term};
 use crate::types::internal_entry::InternalEntry;
-use crate::types::operation::{self, DigestReport};
 
 use super::snapshot::{refusal, snapshot, with_hash_machine};
 use super::{TestEntry, command, instance, open, plain, step, with_floor, with_id};
@@ -298,7 +298,8 @@ fn the_faults_of_a_state_are_restored_and_saved_again() {
 /// Applies a comparison in which this node has the digest `own`, and two other voters have 0.
 fn compare(rsm: &mut ReplicatedState, own: u64, has_snapshot: bool) {
     let index = rsm.applied().next();
-    rsm.apply(index, Term(1), &operation::compare(instance(1).boot_id, 1), &mut Vec::new());
+    let start = ComparisonStart { boot_id: instance(1).boot_id, number: 1, order: None };
+    rsm.apply(index, Term(1), &ComparisonStep::Start(start).encode(), &mut Vec::new());
     if has_snapshot {
         rsm.on_snapshot();
     }
@@ -312,8 +313,19 @@ fn compare(rsm: &mut ReplicatedState, own: u64, has_snapshot: bool) {
             digest: Some(digest),
             is_exact: true,
             cost_us: None,
+            standing: Some(StateStanding {
+                boot_id: instance(1).boot_id,
+                uptime_us: 1,
+                is_serving: true,
+                is_exempt: false,
+            }),
         };
-        rsm.apply(rsm.applied().next(), Term(1), &operation::digest(&report), &mut Vec::new());
+        rsm.apply(
+            rsm.applied().next(),
+            Term(1),
+            &ComparisonStep::Report(report).encode(),
+            &mut Vec::new(),
+        );
     }
 }
 

@@ -140,6 +140,10 @@ fn unchanged(simulation: Simulation) -> Simulation {
     simulation
 }
 
+fn without_faults(simulation: Simulation) -> Simulation {
+    simulation.faults(Faults::NONE)
+}
+
 fn with_disks(simulation: Simulation) -> Simulation {
     simulation.disks(true)
 }
@@ -201,7 +205,8 @@ fn raft_cases() -> Vec<Case> {
         case(&checker::liveness::ONE_VIEW, unchanged, || {
             SimBug::Cluster(|cluster, _| cluster.bug_forgets_liveness())
         }),
-        case(&detector_checks::COMPLETE, unchanged, || {
+        // This bug answers each datagram with heartbeats, so duplicates would multiply them without end.
+        case(&detector_checks::COMPLETE, without_faults, || {
             SimBug::Cluster(|cluster, _| {
                 cluster.bug_in_detector(FailureDetector::bug_forgets_confirming_rounds)
             })

@@ -16,7 +16,7 @@ use serde_json::{Error, Map, Result, Value, json};
 
 use super::ignored::deserialize_all;
 use super::plain::is_plain;
-use super::shape::{Ordered, inspect};
+use super::shape::inspect;
 
 /// Maximum number of suspects that are tested in a command. Each test decodes the whole command.
 const MAX_SUSPECTS: usize = 32;
@@ -55,7 +55,7 @@ fn unknown_field<T: Serialize + DeserializeOwned>(json: &str, command: &T) -> Op
             suspects.entry(kind).or_insert_with(|| path.to_vec());
         }
     });
-    let digest = |command: &T| inspect(command, Ordered::Tuples).ok().map(|shape| shape.digest);
+    let digest = |command: &T| inspect(command).ok().map(|shape| shape.digest);
     let is_unknown = |name: &str, path: &[Step<'_>]| {
         let mut changed = input.clone();
         *path.iter().fold(&mut changed, |value, step| match *step {

@@ -11,7 +11,7 @@ use serde_json::{Number, Value};
 
 use super::content::without_values;
 use super::plain::is_plain;
-use super::shape::{NON_FINITE, Ordered, has_same_outline, inspect};
+use super::shape::{NON_FINITE, has_same_outline, inspect};
 
 /// Maximum length of the buffer that a thread keeps for its next value, in bytes.
 const MAX_SCRATCH_BYTES: usize = 64 * 1024;
@@ -34,7 +34,7 @@ pub(crate) fn encode<T: Serialize + ?Sized, K>(
     value: &T,
     use_json: impl FnOnce(&[u8]) -> K,
 ) -> Result<K, String> {
-    let is_finite = || !inspect(value, Ordered::Tuples).is_ok_and(|shape| shape.has_non_finite);
+    let is_finite = || !inspect(value).is_ok_and(|shape| shape.has_non_finite);
     encode_with(value, Numbers::Unchanged, |json, has_null| match !has_null || is_finite() {
         true => Ok(use_json(json)),
         false => Err(NON_FINITE.to_string()),
@@ -81,7 +81,7 @@ pub(crate) fn check_nulls<T: Serialize>(
     value: &T,
     read_back: impl FnOnce() -> serde_json::Result<T>,
 ) -> serde_json::Result<()> {
-    let shape = inspect(value, Ordered::Tuples)?;
+    let shape = inspect(value)?;
     if !shape.has_non_finite && !shape.has_null_in_some {
         return Ok(());
     }

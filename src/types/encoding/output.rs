@@ -13,10 +13,12 @@ use smallvec::SmallVec;
 use crate::types::limit::Limit;
 
 use super::json;
-use super::shape::{Ordered, inspect};
+use super::shape::inspect;
 
 /// Freeing a buffer of at least this length usually needs a system call.
 pub(crate) const LARGE_BUFFER_BYTES: usize = 1 << 20;
+/// Maximum length of a result for a remote client, and of the answer to a default query, in bytes.
+pub(crate) const MAX_OUTPUT_BYTES: usize = 16 << 20;
 /// Minimum length of an answer that watches share, in bytes.
 const MIN_SHARED_BYTES: Limit<usize> = Limit::new(4 << 10, 1..=8);
 
@@ -85,7 +87,7 @@ impl Output {
         }
         // Unlike a command, a reply may contain reserved strings, and be nested up to the limit of
         // `inspect`.
-        inspect(reply, Ordered::Tuples)?;
+        inspect(reply)?;
         match serde_json::to_value(reply) {
             Ok(value) => Ok((Output::Json(value), true)),
             Err(_) => Ok((Output::Bytes(serde_json::to_vec(reply)?.into()), true)),

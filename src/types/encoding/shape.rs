@@ -4,31 +4,49 @@
 //! survives a format if the copy that is read back has the same `Shape::digest`. The digest also
 //! compares the states of the nodes, so its algorithm is part of the feature level.
 //!
-//! During an upgrade, two versions of a type hold the same state. So the digest of `Ordered::Lists`
+//! During an upgrade, two versions of a type hold the same state. So `state_digest`
 //! ignores the order of fields, the width of integers, and each field that is *empty*: null, false,
 //! zero, an empty text or collection, or a struct or tuple of empty values. `Some` is never empty.
 
-use std::any::type_name;
 use std::mem::discriminant;
 
 use serde::ser::{self, Error as _, Serialize, SerializeMap as _, Serializer};
 use serde_json::{Error, Result};
 use twox_hash::XxHash64;
 
+use crate::types::time_limit::TimeLimit;
+
 /// Maximum nesting of a value. Each collection, struct, variant and `Some` is one level. The limit
 /// ends the recursion before the stack overflows.
 pub(crate) const MAX_NESTING: usize = 512;
 
-/// The sequences in which the order of the elements is significant. The order of a map never is.
+/// The limits of an inspection are checked each time that its size has grown by this.
+const CHECK_INTERVAL: usize = 1 << 14;
+
+/// The purpose of a digest. The order of a map or a list never counts, because serde does not
+/// distinguish a list from a hash set. The order of a tuple always does.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Ordered {
-    /// All sequences except hash sets, whose order differs between equal values, and those that serde
-    /// has copied, for example from a variant of a flattened enum. A copy does not show whether it
-    /// was a hash set. This mode compares the states of the nodes.
-    Lists,
-    /// Only tuples. A `Serialize` of the user may write a hash map as a list.
-    Tuples,
+enum Purpose {
+    /// It compares the states of the nodes, which may have different versions of the type.
+    States,
+    /// It compares a value with its copy.
+    Copies,
 }
+
+/// The point at which an inspection fails.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    pub(crate) time: TimeLimit,
+    /// The number of values, and the length of all texts in bytes.
+    pub(crate) size: usize,
+}
+
+impl Limits {
+    const NONE: Limits = Limits { time: TimeLimit::NONE, size: usize::MAX };
+}
+
+/// The error for a value that exceeds the `Limits`.
+pub(crate) const TOO_LARGE: &str = "it is too large";
 
 /// The result of `inspect`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,8 +62,19 @@ pub(crate) struct Shape {
 }
 
 /// Returns the shape of a value. Fails if its `Serialize` fails, or if it is nested too deeply.
-pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T, ordered: Ordered) -> Result<Shape> {
-    Inspector::new(ordered).run(value)
+pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T) -> Result<Shape> {
+    inspect_within(value, Limits::NONE)
+}
+
+/// Like `inspect`, but also fails soon after it has exceeded a limit.
+pub(crate) fn inspect_within<T: Serialize + ?Sized>(value: &T, limits: Limits) -> Result<Shape> {
+    Inspector::new(Purpose::Copies, limits).run(value)
+}
+
+/// Returns the digest that the nodes compare. Fails like `inspect`, and soon after the time is over.
+pub(crate) fn state_digest<T: Serialize>(state: &T, time: TimeLimit) -> Result<u64> {
+    let inspector = Inspector::new(Purpose::States, Limits { time, ..Limits::NONE });
+    inspector.run(state).map(|shape| shape.digest)
 }
 
 /// Returns whether two values have the same variants, fields and numbers. Their texts may differ,
@@ -55,16 +84,17 @@ pub(crate) fn inspect<T: Serialize + ?Sized>(value: &T, ordered: Ordered) -> Res
 /// have the same fields and types.
 pub(crate) fn has_same_outline<T: Serialize>(value: &T, copy: &T) -> Result<bool> {
     let digest = |value: &T| {
-        let inspector = Inspector { is_outline: true, ..Inspector::new(Ordered::Tuples) };
+        let inspector =
+            Inspector { is_outline: true, ..Inspector::new(Purpose::Copies, Limits::NONE) };
         inspector.run(value).map(|shape| shape.digest)
     };
     Ok(discriminant(value) == discriminant(copy) && digest(value)? == digest(copy)?)
 }
 
 impl Shape {
-    /// Returns an error unless `copy` has this shape, which must be that of `Ordered::Tuples`.
+    /// Returns an error unless `copy` has this shape.
     pub(crate) fn check_copy<T: Serialize>(self, copy: &T) -> Result<()> {
-        if inspect(copy, Ordered::Tuples)?.digest == self.digest {
+        if inspect(copy)?.digest == self.digest {
             return Ok(());
         }
         Err(Error::custom(match self {
@@ -102,7 +132,12 @@ enum Tag {
 
 struct Inspector {
     shape: Shape,
-    ordered: Ordered,
+    purpose: Purpose,
+    limits: Limits,
+    /// See `Limits::size`.
+    size: usize,
+    /// The size at which to check the limits next.
+    next_check: usize,
     /// Whether the digest contains the names of structs, and no texts.
     is_outline: bool,
     nesting: usize,
@@ -112,9 +147,27 @@ struct Inspector {
 }
 
 impl Inspector {
-    fn new(ordered: Ordered) -> Inspector {
-        let shape = Shape::default();
-        Inspector { shape, ordered, is_outline: false, nesting: 0, last_tag: None, is_empty: false }
+    fn new(purpose: Purpose, limits: Limits) -> Inspector {
+        Inspector {
+            shape: Shape::default(),
+            purpose,
+            limits,
+            size: 0,
+            next_check: CHECK_INTERVAL,
+            is_outline: false,
+            nesting: 0,
+            last_tag: None,
+            is_empty: false,
+        }
+    }
+
+    #[cold]
+    fn check_limits(&mut self) -> Result<()> {
+        self.next_check = self.size + CHECK_INTERVAL;
+        if self.size > self.limits.size || self.limits.time.is_over() {
+            return Err(Error::custom(TOO_LARGE));
+        }
+        Ok(())
     }
 
     fn run<T: Serialize + ?Sized>(mut self, value: &T) -> Result<Shape> {
@@ -131,7 +184,13 @@ impl Inspector {
     }
 
     fn add_value(&mut self, tag: Tag, bytes: &[u8], is_empty: bool) -> Result<()> {
-        (self.last_tag, self.is_empty) = (Some(tag), is_empty);
+        self.size +=
+            if matches!(tag, Tag::Text | Tag::Name | Tag::Bytes) { bytes.len() + 1 } else { 1 };
+        if self.size >= self.next_check {
+            self.check_limits()?;
+        }
+        self.last_tag = Some(tag);
+        self.is_empty = is_empty;
         self.shape.digest = XxHash64::oneshot(self.shape.digest ^ tag as u64, bytes);
         Ok(())
     }
@@ -163,9 +222,9 @@ impl Inspector {
     }
 
     fn begin_struct(&mut self) -> Result<Collection<'_>> {
-        match self.ordered {
-            Ordered::Lists => self.begin(Kind::Fields, false),
-            Ordered::Tuples => self.begin(Kind::Tuple, true),
+        match self.purpose {
+            Purpose::States => self.begin(Kind::Fields, false),
+            Purpose::Copies => self.begin(Kind::Tuple, true),
         }
     }
 }
@@ -222,8 +281,8 @@ impl Collection<'_> {
 macro_rules! integers {
     ($tag:expr, $($function:ident($type:ty)),*) => {$(
         fn $function(self, number: $type) -> Result<()> {
-            match (self.ordered, u128::try_from(number)) {
-                (Ordered::Tuples, _) => self.add($tag, &number.to_le_bytes()),
+            match (self.purpose, u128::try_from(number)) {
+                (Purpose::Copies, _) => self.add($tag, &number.to_le_bytes()),
                 (_, Ok(wide)) => self.add_value(Tag::Unsigned, &wide.to_le_bytes(), wide == 0),
                 (_, Err(_)) => self.add(Tag::Signed, &(number as i128).to_le_bytes()),
             }
@@ -315,23 +374,7 @@ impl<'a> Serializer for &'a mut Inspector {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Collection<'a>> {
-        self.begin(Kind::Items, self.ordered != Ordered::Tuples)
-    }
-
-    /// Serde presents a hash set like a list, so only the name of its type reveals it.
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<()> {
-        let is_hashed = || {
-            let source = type_name::<I>().split('<').find(|it| !it.contains("::iter::adapters::"));
-            source.is_some_and(|it| it.contains("hash"))
-        };
-        let is_copy = || {
-            let item = type_name::<I::Item>();
-            item.starts_with("&serde::") && item.ends_with("::Content")
-        };
-        let is_ordered = self.ordered == Ordered::Lists && !is_hashed() && !is_copy();
-        let mut collection = self.begin(Kind::Items, is_ordered)?;
-        items.into_iter().try_for_each(|item| collection.add_element(&item))?;
-        collection.finish()
+        self.begin(Kind::Items, false)
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Collection<'a>> {
@@ -356,7 +399,7 @@ impl<'a> Serializer for &'a mut Inspector {
 
     /// Serde presents a struct with `flatten` as a map without a length.
     fn serialize_map(self, len: Option<usize>) -> Result<Collection<'a>> {
-        let is_struct = len.is_none() && self.ordered == Ordered::Lists;
+        let is_struct = len.is_none() && self.purpose == Purpose::States;
         self.begin(if is_struct { Kind::Fields } else { Kind::Items }, false)
     }
 
@@ -444,7 +487,7 @@ mod tests {
     use super::*;
 
     fn digest(value: impl Serialize) -> u64 {
-        inspect(&value, Ordered::Lists).unwrap().digest
+        state_digest(&value, TimeLimit::NONE).unwrap()
     }
 
     #[test]
@@ -458,7 +501,7 @@ mod tests {
     #[test]
     fn the_algorithm_does_not_change() {
         let value = (BTreeMap::from([("a", Some(1.5))]), vec![-1_i8], 2_u64, (), true);
-        assert_eq!(digest(Added { id: 0, added: value }), 664_148_883_563_565_830);
+        assert_eq!(digest(Added { id: 0, added: value }), 4_415_096_441_113_290_099);
     }
 
     /// These digests decide how old entries are applied.
@@ -472,7 +515,7 @@ mod tests {
         let variants =
             [Variant::Struct { empty: 0, time: Default::default() }, Variant::Tuple(-1, None)];
         let value = (variants, BTreeMap::from([("a", vec![0.0, 1.5])]), false);
-        assert_eq!(inspect(&value, Ordered::Tuples).unwrap().digest, 501_724_514_333_902_428);
+        assert_eq!(inspect(&value).unwrap().digest, 501_724_514_333_902_428);
     }
 
     #[derive(Default, serde::Serialize)]
@@ -546,6 +589,22 @@ mod tests {
     }
 
     #[test]
+    fn the_order_of_a_list_is_ignored_but_not_that_of_a_tuple() {
+        assert_eq!(digest(vec![(1, 2), (3, 4)]), digest(vec![(3, 4), (1, 2)]));
+        assert_ne!(digest(vec![(1, 2), (3, 4)]), digest(vec![(2, 1), (3, 4)]));
+    }
+
+    #[test]
+    fn an_inspection_ends_soon_after_its_limit() {
+        let is_over = TimeLimit::after(std::time::Duration::ZERO, Default::default);
+        assert!(state_digest(&vec![1; 100], is_over).is_ok());
+        assert!(state_digest(&vec![1; CHECK_INTERVAL], is_over).is_err());
+        let limits = Limits { size: 2 * CHECK_INTERVAL, ..Limits::NONE };
+        assert!(inspect_within(&"x".repeat(CHECK_INTERVAL), limits).is_ok());
+        assert!(inspect_within(&"x".repeat(3 * CHECK_INTERVAL), limits).is_err());
+    }
+
+    #[test]
     fn the_order_of_a_hash_map_that_is_written_as_a_list_is_ignored() {
         struct Pairs(HashMap<u32, u32>);
         impl Serialize for Pairs {
@@ -587,9 +646,7 @@ mod tests {
     fn different_values_have_different_digests() {
         let digests = [
             digest(vec![1, 2]),
-            digest(vec![2, 1]),
-            digest(vec![HashSet::from([1]), HashSet::from([2])]),
-            digest(vec![HashSet::from([2]), HashSet::from([1])]),
+            digest(vec![1, 1]),
             digest(vec![vec![1], vec![2]]),
             digest(vec![vec![1, 2], vec![]]),
             digest(BTreeMap::from([(1, 2), (3, 4)])),
@@ -615,8 +672,8 @@ mod tests {
         struct Wrapped(Option<u8>);
         let flags = |shape: Result<Shape>| shape.map(|it| (it.has_non_finite, it.has_null_in_some));
         let harmless = (Some(1.0), None::<u8>, Some([()]));
-        assert_eq!(flags(inspect(&harmless, Ordered::Lists)).unwrap(), (false, false));
-        assert_eq!(flags(inspect(&[f32::NAN], Ordered::Lists)).unwrap(), (true, false));
-        assert_eq!(flags(inspect(&Some(Wrapped(None)), Ordered::Lists)).unwrap(), (false, true));
+        assert_eq!(flags(inspect(&harmless)).unwrap(), (false, false));
+        assert_eq!(flags(inspect(&[f32::NAN])).unwrap(), (true, false));
+        assert_eq!(flags(inspect(&Some(Wrapped(None)))).unwrap(), (false, true));
     }
 }

@@ -18,11 +18,14 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::types::time_limit::TimeLimit;
+
 use super::content::{excerpt, without_values};
 use super::json;
 use super::lost_fields::{MESSAGE_PACK_MARK, Restored};
+use super::output::MAX_OUTPUT_BYTES;
 use super::plain::is_plain;
-use super::shape::{NON_FINITE, Ordered, Shape, inspect};
+use super::shape::{Limits, NON_FINITE, Shape, TOO_LARGE, inspect, inspect_within};
 
 /// The same type as the public `BoxError`.
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -75,7 +78,7 @@ where
 {
     let write = || {
         // This comes first, because it limits the recursion of the other serializers.
-        let shape = inspect(state, Ordered::Tuples)?;
+        let shape = inspect(state)?;
         let (bytes, fallback) = if !shape.has_non_finite
             && let Ok(json) = json::to_vec(state)
         {
@@ -112,7 +115,7 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(snapshot: &[u8]) -> Resul
         return Ok(state);
     }
     // The digest comes first, because it limits the recursion of the other serializers.
-    let digest = |state: &T| inspect(state, Ordered::Tuples).ok().map(|shape| shape.digest);
+    let digest = |state: &T| inspect(state).ok().map(|shape| shape.digest);
     let Some(expected) = digest(&state) else { return Ok(state) };
     let json = (snapshot.first() != Some(&MESSAGE_PACK_MARK)).then(|| json::to_vec(&state).ok());
     let Some(written) = json.flatten().or_else(|| to_message_pack(&state).ok()) else {
@@ -160,17 +163,20 @@ fn load<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     Ok(T::deserialize(&mut decoder).map_err(|error| without_values(&error))?)
 }
 
-/// Returns the digest that the nodes compare. Returns `None` if the state cannot be serialized.
-pub(crate) fn digest<T: Serialize>(state: &T) -> Option<u64> {
-    inspect(state, Ordered::Lists).ok().map(|shape| shape.digest)
-}
-
-/// Returns the state as JSON, for a client without types.
+/// Returns the state as JSON, for a client without types. Gives up early if it exceeds the limit of a
+/// reply.
 pub(crate) fn to_json<T: Serialize>(state: &T) -> Result<Vec<u8>, BoxError> {
-    if inspect(state, Ordered::Tuples)?.has_non_finite {
-        return Err(NON_FINITE.into());
+    let too_large = || format!("it has more than {MAX_OUTPUT_BYTES} bytes, the limit of a reply");
+    // The size counts some values twice, so only a much larger one proves that the JSON is too long.
+    let limits = Limits { time: TimeLimit::NONE, size: 2 * MAX_OUTPUT_BYTES };
+    match inspect_within(state, limits) {
+        Ok(shape) if shape.has_non_finite => return Err(NON_FINITE.into()),
+        Ok(_) => {}
+        Err(error) if error.to_string() == TOO_LARGE => return Err(too_large().into()),
+        Err(error) => return Err(error.into()),
     }
-    Ok(serde_json::to_vec(state)?)
+    let json = serde_json::to_vec(state)?;
+    if json.len() > MAX_OUTPUT_BYTES { Err(too_large().into()) } else { Ok(json) }
 }
 
 fn to_message_pack<T: Serialize>(state: &T) -> Result<Vec<u8>, BoxError> {

@@ -35,14 +35,22 @@ pub const OLDEST_PROTOCOL_VERSION: u8 = 9;
 /// fingerprints of commands in version 10 of the replicated state (`types::fingerprint`), the refusal
 /// of unknown fields (`encoding::fields`), the time of creation in memberships, and routine
 /// comparisons. Level 5 adds a digest that skips empty fields (`encoding::shape`), the flag of an exact
-/// digest (`rsm::comparison`), and the operations 11 and 12.
-pub const FEATURE_LEVEL: u32 = 5;
+/// digest (`rsm::comparison`), and the operations 11 and 12. Level 6 adds a digest that ignores the order of
+/// lists, and the repair of states (`comparison_step`).
+pub const FEATURE_LEVEL: u32 = 6;
+/// The feature level from which nodes compare and repair their states in the way of this build.
+pub const REPAIR_LEVEL: u32 = 6;
 /// The lowest feature level that this build writes, and that each peer must support.
 pub const MIN_FEATURE_LEVEL: u32 = 5;
 
 /// Returns whether this build can decode the parts of a frame with this protocol version.
 pub fn is_supported(protocol_version: u8) -> bool {
     (OLDEST_PROTOCOL_VERSION..=PROTOCOL_VERSION).contains(&protocol_version)
+}
+
+/// Returns whether nodes compare and repair their states at this feature level.
+pub fn has_repairs(level: u32) -> bool {
+    level >= REPAIR_LEVEL
 }
 
 /// Returns whether this build no longer writes the formats of this feature level.

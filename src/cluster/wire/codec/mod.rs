@@ -44,6 +44,7 @@
 //!   24  Stopping
 //!   25, 26                  used by earlier releases
 //!   27  Tags                tags
+//!   28  State               see `state_message`; only for nodes with `REPAIR_LEVEL`
 //!
 //!   snapshot     n index, n term, n length, 4 checksum
 //!   permit       n term, n number, n last index
@@ -80,6 +81,7 @@ use super::message::{
     Bootstrapped, ConfChangeError, ConfChangeOutcome, ConfChangeReply, ConfChangeRequest, LogLost,
     LogSummary, MembershipHint, Message, Permit, Propose, RemovedNotice,
 };
+use super::state_message::{put_state_message, take_state_message};
 
 /// Maximum number of entries or operations in a message. No datagram has room for more. The limit
 /// bounds the memory for a long message of empty entries, which take 1 byte each in the message and
@@ -111,6 +113,7 @@ const KIND_LOG_LOST: u8 = 22;
 const KIND_NEWER_LOG: u8 = 23;
 const KIND_STOPPING: u8 = 24;
 const KIND_TAGS: u8 = 27;
+const KIND_STATE: u8 = 28;
 
 const CHANGE_ADD: u8 = 0;
 const CHANGE_REMOVE: u8 = 1;
@@ -168,6 +171,10 @@ pub fn encode_message(message: &Message, out: &mut Vec<u8>) {
         Message::Tags(tags) => {
             out.push(KIND_TAGS);
             put_tags(tags, out);
+        }
+        Message::State(message) => {
+            out.push(KIND_STATE);
+            put_state_message(message, out);
         }
         Message::MembershipHint(hint) => {
             put_numbers(KIND_MEMBERSHIP_HINT, [hint.index.0], out);
@@ -291,6 +298,7 @@ fn decode(mut cursor: Reader<'_>) -> Result<Message, DecodeError> {
         }),
         KIND_STOPPING => Message::Stopping,
         KIND_TAGS => Message::Tags(take_tags(from)?),
+        KIND_STATE => Message::State(take_state_message(from)?),
         KIND_CONF_CHANGE => Message::ConfChange(ConfChangeRequest {
             id: from.varint()?,
             permit: take_optional_permit(from)?,
@@ -749,7 +757,7 @@ mod tests {
         let refusal = |bytes: &[u8]| decode_message(bytes).unwrap_err();
         assert_eq!(refusal(&[]), DecodeError::TooShort);
         assert_eq!(refusal(&[0]), DecodeError::Kind);
-        assert_eq!(refusal(&[KIND_TAGS + 1]), DecodeError::Kind);
+        assert_eq!(refusal(&[KIND_STATE + 1]), DecodeError::Kind);
         assert_eq!(refusal(&[KIND_READ_INDEX, 0x80, 0]), DecodeError::Varint);
         assert_eq!(refusal(&[KIND_READ_INDEX, 1, 1]), DecodeError::Trailing);
         assert_eq!(refusal(&[KIND_REQUEST_VOTE_REPLY, 1, 2]), DecodeError::Malformed);

@@ -3,7 +3,9 @@
 use super::super::lost_entries::is_rejection_accepted;
 use super::super::world::{Flight, MS, Plan, World};
 use super::{bounds, received};
+use crate::cluster::wire::message::Message;
 use crate::raft::message::InstallSnapshot;
+use crate::raft::message::RaftMessage;
 use crate::types::snapshot::SnapshotMeta;
 
 /// The first leader, the second one, and the node that receives a snapshot.
@@ -54,7 +56,11 @@ fn change_leader(world: &mut World) {
 /// Returns the recorded chunks for the receiver.
 fn chunks(world: &World) -> Vec<&InstallSnapshot> {
     let sent = world.sent.iter().flatten().filter(|flight| flight.to == RECEIVER);
-    sent.filter_map(|flight: &Flight| flight.envelope.message.chunk()).collect()
+    let chunks = sent.filter_map(|flight: &Flight| match &flight.envelope.message {
+        Message::Raft(RaftMessage::InstallSnapshot(chunk)) => Some(chunk),
+        _ => None,
+    });
+    chunks.collect()
 }
 
 #[test]
