@@ -385,6 +385,11 @@ impl Replicated for Account {
         }
         Ok(())
     }
+    /// The report of a wrong state comes last.
+    fn digest(&self) -> Option<u64> {
+        thread::sleep(ms(if self.0 == 450 { 30 } else { 0 }));
+        Some(self.0)
+    }
 }
 
 #[test]
@@ -396,7 +401,13 @@ fn a_new_limit_changes_no_old_withdrawal_if_the_nodes_are_killed_in_turn() {
     LIMIT.store(1_000, Ordering::Relaxed);
     for node in 0..3 {
         cluster.kill(node);
+        until("the node to be marked down", || {
+            let members = cluster.status_of((node + 1) % 3).members;
+            let killed = members.iter().find(|it| it.name == cluster.names[node]);
+            killed.and_then(|it| it.liveness).is_some_and(|it| !it.up)
+        });
         cluster.restart(node);
+        assert_eq!(state(cluster.node(node)), 950);
         until("the node to rejoin", || cluster.status_of(node).has_rejoined());
         assert_eq!(ask(cluster.node(node), Request::local(&())).value, 950);
     }

@@ -398,7 +398,9 @@ impl<T> Comparisons<T> {
         let has_all_reports = current.is_some_and(|comparison| {
             members.iter().all(|member| {
                 let is_down = cluster.liveness().get(&member.name).is_some_and(|it| !it.up);
-                is_down || member.node_id.is_none_or(|node_id| comparison.has_report(node_id))
+                // After a crash, this node is still marked down, but it needs its own verdict.
+                let is_awaited = !is_down || member.node_id == Some(self.own.node_id);
+                !is_awaited || member.node_id.is_none_or(|node_id| comparison.has_report(node_id))
             })
         });
         // A node that repairs its state applies no further reports.
