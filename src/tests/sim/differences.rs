@@ -104,7 +104,8 @@ fn await_equal_states(world: &mut SimWorld) -> StepResult {
     let is_done = |world: &SimWorld| {
         damages(world).is_sorted_by(|one, other| one == other) && refusing_nodes(world).is_empty()
     };
-    let has_ended = world.run_until_true(world.now + 60 * SECOND, is_done)?;
+    // A slow hash delays the next comparison by a hundred times its duration.
+    let has_ended = world.run_until_true(world.now + 600 * SECOND, is_done)?;
     world.verify(None, ensure(&STATES_BECOME_EQUAL, has_ended, || describe(world)))
 }
 
