@@ -109,7 +109,8 @@ class Driver:
             # Further calls of Python functions would cost more than most commands.
             if name in self._unchecked:
                 return encode_reply(getattr(state, name)(*args, **kwargs))
-            # Both calls have the same depth, so that all nodes have the same `RecursionError`.
+            # No helper function makes this call. It needs the same stack depth as the one above, or
+            # only some nodes would have a `RecursionError`.
             method = self._method(name, "command")
             check = self._begin_check(name, "command")
             try:
@@ -120,7 +121,8 @@ class Driver:
         except Fatal:
             raise
         except BaseException as error:
-            reply, doubt = _outcome.of_exception(error), _doubt_of(error)
+            reply = _outcome.of_exception(error)
+            doubt = _doubt_of(error)
             return reply if doubt is None else (reply, doubt)
         finally:
             del state.log_position  # a restored node would not have it

@@ -13,7 +13,7 @@
 //! If the transfer of a state fails, the node continues as one that needs a repair. It answers no request, but
 //! it reaches later entries, at which the other voter may wait for it.
 //!
-//! The questions are messages and no entries, because a log that nobody applies accepts no more entries.
+//! The questions are messages instead of log entries, because the log fills up while no node applies it.
 //! The outcomes are only in memory, so a voter forgets them at a restore.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -144,7 +144,7 @@ impl Doubts {
         let leader = cluster.raft().leader().filter(|it| !voters.contains(&Some(*it)));
         let known = voters.iter().flatten().copied().chain(leader);
         let others = Vec::from_iter(known.filter(|it| *it != me));
-        // A node that confirms the error at once must still let the others know that it has failed.
+        // The question also reports the failure of this node, so it precedes even an immediate decision.
         if doubt.ask_at <= now {
             doubt.ask_at = now.plus(self.retry_us);
             for voter in &others {
@@ -162,13 +162,14 @@ impl Doubts {
                 voters.iter().flatten().filter(has_failed).count() > voters.len() / 2;
             let is_late = now.since(doubt.since) >= self.timeout_us;
             let is_complete = is_late || !others.iter().any(|it| doubt.awaits(cluster, *it, now));
-            let applier = doubt.find(&others, EntryOutcome::Applied);
-            // The other node may have acknowledged the command, and no check stops a majority.
-            let forgetful = doubt.find(&others, EntryOutcome::Forgotten);
-            if let Some(voter) = applier.filter(|_| has_majority).or(forgetful) {
+            let applied_by = doubt.find(&others, EntryOutcome::Applied);
+            let forgotten_by = doubt.find(&others, EntryOutcome::Forgotten);
+            // A voter that has applied the command may have acknowledged it. A majority must not stop, so
+            // it takes the state of that voter.
+            if let Some(voter) = applied_by.filter(|_| has_majority).or(forgotten_by) {
                 return Some(Decision::Fetch(voter, index));
             }
-            if let Some(voter) = applier.filter(|_| is_complete) {
+            if let Some(voter) = applied_by.filter(|_| is_complete) {
                 let problem = format!("{} has applied this entry", cluster.name_of(voter));
                 return Some(Decision::Stop(doubt.describe(&problem)));
             }
