@@ -40,7 +40,8 @@ fn main() -> Result<(), BoxError> {
     let name = env::args().nth(1).ok_or(usage)?;
     let listener = TcpListener::bind(env::args().nth(2).ok_or(usage)?)?;
 
-    let node = RaftNode::new(config.state_machine(|_| Words::default()), &name)?;
+    let config = config.state_machine(|_| Words::default()).program_version(1);
+    let node = RaftNode::new(config, &name)?;
     let nodes = [node.clone()];
     thread::spawn(move || probes::serve(&listener, &nodes));
     node.start()?;

@@ -10,7 +10,7 @@ from . import _legacy, _outcome
 from ._native import encode_reply
 from ._runtime import logger
 from .errors import Fatal
-from .replicated import Replicated, attributes_in, kind_of, parameters_of, values_of
+from .replicated import Replicated, attributes_in, kind_of, parameters_of, values_of, version_of
 
 # The early checks save the state, so they end when it is larger than this.
 _MAX_CHECKED_BYTES = 1 << 20
@@ -52,8 +52,14 @@ class Driver:
         """Describes the commands, so that the node can check them without the GIL."""
         cls = type(self._state)
         names = [name for name in dir(cls) if kind_of(cls, name) == "command"]
-        commands = {name: _signature(getattr(self._state, name)) for name in names}
+        commands = {
+            name: _signature(getattr(self._state, name)) | {"version": version_of(cls, name)}
+            for name in names
+        }
         return {"class_name": cls.__name__, "commands": commands}
+
+    def set_version(self, version: int) -> None:
+        self._state._kontiki_version = version
 
     def has_end_batch(self) -> bool:
         cls = type(self._state)
@@ -74,7 +80,8 @@ class Driver:
         state.restore(snapshot)
         former = getattr(state, "_kontiki_former", ()) if hasattr(state, "_kontiki_initial") else ()
         for name in former:
-            if vars(state).get(name):
+            # Beside a new attribute, even a zero may be data, because it may have been renamed.
+            if name in vars(state) and (vars(state)[name] or state._kontiki_added):
                 raise Fatal(
                     f"{type(state).__name__}.__init__ does not set the attribute {name!r}, so its "
                     "data in the snapshot would be lost. If you have renamed or removed it, define "

@@ -5,7 +5,17 @@ import inspect
 import json
 import sys
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from . import _native
 
@@ -30,17 +40,36 @@ if TYPE_CHECKING:
         def __get__(self, instance: object, owner: type | None = None) -> Any: ...
 
 
-def command(method: Callable[Concatenate[Any, P], R]) -> "_Method[P, R]":
+class _Decorator(Protocol):
+    def __call__(self, method: Callable[Concatenate[Any, P], R], /) -> "_Method[P, R]": ...
+
+
+@overload
+def command(method: Callable[Concatenate[Any, P], R]) -> "_Method[P, R]": ...
+@overload
+def command(*, version: int) -> _Decorator: ...
+def command(method: Callable[..., object] | None = None, *, version: int = 0) -> object:
     """Marks a method that changes the state. It runs on every node, and must be deterministic.
 
-    If the class of the receiving node or of the leader lacks the command, or its arguments do not
-    fit, the call raises `Refused`. Any other node stops at it, because its state would differ.
+    Write `@command(version=2)` for a command that version 2 of your program has added. Its call
+    raises `Refused` until the cluster has agreed on this `program_version`. Add such a command
+    instead of a new argument.
 
-    The node checks the outermost signature, so a decorator with `*args, **kwargs` hides a new
-    argument. Add a new command instead of changing such a method.
+    If the class of the receiving node or of the leader lacks the command, or its arguments do not
+    fit, the call raises `Refused`, too. Any other node stops at it, because its state would differ.
+    The node checks the outermost signature, so a decorator with `*args, **kwargs` hides the
+    arguments.
     """
-    vars(method)["_kontiki_kind"] = "command"
-    return cast("_Method[P, R]", method)
+    if type(version) is not int or not 0 <= version < 2**32:
+        raise ValueError(f"the version must be an integer from 0 to 2**32 - 1, not {version!r}")
+    if method is None:
+        return lambda method: _mark_command(method, version)
+    return _mark_command(method, version)
+
+
+def _mark_command(method: Callable[..., object], version: int) -> Callable[..., object]:
+    vars(method).update(_kontiki_kind="command", _kontiki_version=version)
+    return method
 
 
 def query(method: Callable[Concatenate[Any, P], R]) -> "_Method[P, R]":
@@ -54,6 +83,11 @@ def kind_of(cls: type, name: str) -> str | None:
     return getattr(getattr(cls, name, None), "_kontiki_kind", None)
 
 
+def version_of(cls: type, name: str) -> int:
+    """Returns the program version that a command needs."""
+    return int(getattr(getattr(cls, name), "_kontiki_version", 0))
+
+
 def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
     """Returns those of the outermost decorator, which may differ from those of the method."""
     options: dict[str, Any] = {}
@@ -63,6 +97,13 @@ def parameters_of(method: Callable[..., object]) -> Mapping[str, inspect.Paramet
         # Evaluating an annotation would fail for a name that only type checkers import.
         options["annotation_format"] = Format.STRING
     return inspect.signature(method, follow_wrapped=False, **options).parameters
+
+
+class _AgreedVersion:
+    """Unlike a property, this lets a class have its own attribute with the same name."""
+
+    def __get__(self, state: object, owner: type | None = None) -> int:
+        return int(getattr(state, "_kontiki_version", 0))
 
 
 class Replicated:
@@ -86,12 +127,14 @@ class Replicated:
     The default `snapshot` records which attributes `__init__` sets. So these rules apply to a new
     version of `__init__`, but not to attributes that only commands create:
 
-        - A new attribute that is empty gets its value from `__init__`. The old version works as
-          long as it stays empty.
-        - A new attribute with another value makes the hashes differ, so an upgraded node is
-          unchecked during the upgrade. The old version stops at a snapshot of the new one.
-        - A renamed or removed attribute stops the node, unless it is empty in the snapshot. The
-          node keeps its files, and names the attribute. `restore` shows how to rename one.
+        - Let a new attribute be empty in `__init__`, and fill it in `on_program_version`. Until
+          then, the old version restores the snapshots of the new one.
+        - Never rename an attribute: give it the new name with a `property`.
+        - To remove an attribute, empty it in `on_program_version`, and drop it in the next version.
+
+    A node stops if its snapshot has an attribute that `__init__` no longer sets, unless it is empty
+    and `__init__` sets no new one. The node keeps its files, and names the attribute. The pytest
+    fixture `replicated` tests an upgrade with `replicated.upgrade`.
 
     A class may keep its data in a database such as SQLite, with `snapshot`, `restore` and `digest`.
     Each start restores the newest snapshot, so `restore` must replace all data, and then migrate
@@ -99,18 +142,37 @@ class Replicated:
     thread than `__init__`, so pass `check_same_thread=False`.
     """
 
-    __slots__ = ("__dict__", "_kontiki_former", "_kontiki_initial", "log_position")
+    __slots__ = (
+        "__dict__",
+        "_kontiki_added",
+        "_kontiki_former",
+        "_kontiki_initial",
+        "_kontiki_version",
+        "log_position",
+    )
 
     # The attributes after `__init__`, once a node has the object.
     _kontiki_initial: dict[str, object]
     # The attributes that `__init__` sets only in the version that has saved the last snapshot.
     _kontiki_former: list[str]
+    # The attributes that `__init__` sets only in this version.
+    _kontiki_added: list[str]
+    _kontiki_version: int
+
+    program_version = _AgreedVersion()
+    """In a command: the version of the program on which the cluster had agreed at its entry."""
 
     log_position: tuple[int, int]
     """The index and the term of the command that is being applied."""
 
     def on_liveness_change(self, member: str, is_up: bool, index: int) -> None:
         """Called on every node when a member goes up or down. `index` is a fencing token."""
+
+    def on_program_version(self, old: int, new: int) -> None:
+        """Called at the same entry on every node when the agreed version rises. Migrate here.
+
+        A new cluster rises from 0, and a deployment can skip versions, so test `old < 2 <= new`.
+        """
 
     def on_member_tags(self, member: str, tags: dict[str, str]) -> None:
         """Called with the tags of a member that has any, usually before it is reported as up."""
@@ -150,8 +212,8 @@ class Replicated:
 
         An attribute that an older version of the class has not saved gets its initial value.
 
-        To rename an attribute, move it here, and give the new version its own `program_version`.
-        The old version cannot restore the new snapshots.
+        If you have already renamed an attribute, move it here. The old version cannot restore the
+        new snapshots, so there is no way back.
 
             def restore(self, snapshot: bytes) -> None:
                 super().restore(snapshot)
@@ -165,6 +227,7 @@ class Replicated:
         self.__dict__ = {name: value for name, value in state.items() if name not in deleted}
         saved = deleted[-1] if deleted and isinstance(deleted[-1], list) else []
         self._kontiki_former = [name for name in saved if name not in initial]
+        self._kontiki_added = [name for name in initial if name not in saved]
 
 
 def values_of(state: Replicated, is_over: Callable[[], bool]) -> bytes:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
+from . import _native
 from ._driver import Doubt, Driver
 from .client import AsyncClient, ClientOf
 from .config import Config
@@ -54,7 +55,9 @@ class _CheckingDriver(Driver):
                     f"contain the whole state.\n{_difference(own, other)}"
                 )
             if self._restarts:
+                version = getattr(self._state, "_kontiki_version", 0)
                 self._state = self._restored(own)
+                self.set_version(version)
         return outcome
 
     def answer(self, call: str) -> str:
@@ -139,6 +142,19 @@ class _CheckedClient:
         self._checks.report()
 
 
+class _Recorder:
+    """Records the calls of commands."""
+
+    def __init__(self, calls: list[str]) -> None:
+        self._calls = calls
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        def record(*args: object, **kwargs: object) -> None:
+            self._calls.append(_native.encode([name, args, kwargs], name))
+
+        return record
+
+
 class Clusters:
     """The value of the fixture `replicated`.
 
@@ -162,6 +178,30 @@ class Clusters:
         for node in nodes:
             self._cleanup.enter_context(node)
         return cast(ClientOf[S], _CheckedClient(nodes, state, checks))
+
+    def upgrade(
+        self,
+        old: Callable[[], Replicated],
+        new: Callable[[], Replicated],
+        commands: Callable[[Any], object],
+        versions: tuple[int, int] = (1, 2),
+    ) -> None:
+        """Upgrades three nodes one at a time, goes back, upgrades again, and lets the version rise.
+
+        `commands` receives a stand-in for a client, and calls commands of the new class on it.
+        After each restart, both versions lead, and send the calls that they accept. This happens
+        with clean stops and with crashes. `versions` has the `program_version` of the two classes.
+
+        Raises `AssertionError` at the first difference, and at the first command or snapshot that a
+        version cannot read.
+        """
+        __tracebackhide__ = True
+        calls: list[str] = []
+        commands(_Recorder(calls))
+        old_program = (versions[0], lambda: Driver(old))
+        new_program = (versions[1], lambda: Driver(new))
+        if problem := _native.check_upgrade(old_program, new_program, calls):
+            raise AssertionError(problem)
 
 
 @pytest.fixture

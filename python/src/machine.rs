@@ -35,6 +35,9 @@ pub struct PythonClass {
     /// The driver's method, which is too frequent to be found by name.
     apply: Py<PyAny>,
     validator: CommandValidator<MethodCall>,
+    signatures: Arc<Signatures>,
+    /// The agreed version that the driver has.
+    program_version: u32,
     /// `None` if the class has no `on_tick`, or the config has regular ticks.
     next_tick: Option<Duration>,
     has_end_batch: bool,
@@ -52,8 +55,10 @@ impl PythonClass {
         let create = |py: Python<'_>| -> PyResult<PythonClass> {
             let driver = factory.call0(py)?;
             let signatures: Signatures = driver.call_method0(py, "signatures")?.extract(py)?;
+            let signatures = Arc::new(signatures);
+            let known = Arc::clone(&signatures);
             let validator = Arc::new(move |call: &MethodCall| {
-                Ok(signatures.check(&call.name, call.arguments, &call.keywords)?)
+                Ok(known.check(&call.name, call.arguments, &call.keywords)?)
             });
             let has_hook: bool = driver.call_method0(py, "has_on_tick")?.extract(py)?;
             let next_tick = (has_hook && !has_regular_ticks).then_some(Duration::ZERO);
@@ -62,6 +67,8 @@ impl PythonClass {
                 apply: driver.getattr(py, "apply")?,
                 driver,
                 validator,
+                signatures,
+                program_version: 0,
                 next_tick,
                 has_end_batch,
                 doubt: None,
@@ -81,6 +88,13 @@ impl PythonClass {
             let result = self.driver.bind(py).call_method1(method, arguments);
             result.and_then(|it| it.extract()).map_err(|error| error.to_string())
         })
+    }
+
+    fn set_version(&mut self, version: u32) -> Result<(), String> {
+        if std::mem::replace(&mut self.program_version, version) != version {
+            self.call::<Option<String>>("set_version", (version,))?;
+        }
+        Ok(())
     }
 
     /// Calls a function of the class that has no reply. A panic is the only way to stop the node.
@@ -150,6 +164,7 @@ impl Replicated for PythonClass {
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
         keep_thread_state();
+        self.set_version(entry.program_version()).map_err(Fatal::new)?;
         let reply = Python::attach(|py| {
             let reply = self.apply.bind(py).call1((call.json, entry.index, entry.term));
             let reply = reply.and_then(|it| match it.is_exact_instance_of::<PyString>() {
@@ -177,6 +192,15 @@ impl Replicated for PythonClass {
     fn take_doubt(&mut self, may_have_old_nodes: bool) -> Option<String> {
         let doubt = self.doubt.take()?;
         (doubt.stops_old_nodes || !may_have_old_nodes).then_some(doubt.error)
+    }
+
+    fn command_versions(&self) -> Option<Arc<dyn Fn(&MethodCall) -> u32 + Send + Sync>> {
+        let signatures = Arc::clone(&self.signatures);
+        Some(Arc::new(move |call| signatures.version_of(&call.name)))
+    }
+
+    fn on_program_version(&mut self, old: u32, new: u32) {
+        self.notify(("on_program_version", old, new));
     }
 
     fn command_validator(&self) -> Option<CommandValidator<MethodCall>> {

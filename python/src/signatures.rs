@@ -19,6 +19,8 @@ struct Signature {
     parameters: Vec<Parameter>,
     has_args: bool,
     has_kwargs: bool,
+    /// The program version that the command needs.
+    version: u32,
 }
 
 #[derive(FromPyObject)]
@@ -31,6 +33,10 @@ struct Parameter {
 }
 
 impl Signatures {
+    pub fn version_of(&self, name: &str) -> u32 {
+        self.commands.get(name).map_or(0, |signature| signature.version)
+    }
+
     /// Fails unless the command exists, and takes this number of arguments and these keywords.
     pub fn check(&self, name: &str, arguments: usize, keywords: &[String]) -> Result<(), String> {
         let class = &self.class_name;

@@ -169,6 +169,10 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         self.active_parts().for_each(|part| part.on_cluster_restore(unix_time));
     }
 
+    fn on_program_version(&mut self, old: u32, new: u32) {
+        self.active_parts().for_each(|part| part.on_program_version(old, new));
+    }
+
     fn query(&self, query: &Value) -> Value {
         self.receiver_of_query(query).query(query)
     }
@@ -234,8 +238,8 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
             let (mut length, mut state) = ([0; 8], Vec::new());
             snapshot.read_exact(&mut length)?;
             snapshot.take(u64::from_le_bytes(length)).read_to_end(&mut state)?;
-            self.extension.insert(E::default()).load_snapshot(&state)?;
+            self.extension.insert(E::default()).restore(&state)?;
         }
-        self.main.load_snapshot_from(&mut start.chain(snapshot))
+        self.main.restore_from(&mut start.chain(snapshot))
     }
 }

@@ -9,7 +9,8 @@
 //!   `view_hash` hashes a view of their state.
 //! - `status`, `health`, `event` and `metrics` describe a node. `recorder` counts for `metrics`.
 //!   `json` and `json_fields` write statuses and errors as JSON.
-//! - `faults` lets the tests of a program crash nodes and cut links.
+//! - `faults` lets the tests of a program crash nodes and cut links, and `upgrade_check` tests a new
+//!   version of its state machine.
 
 pub mod combined;
 pub mod config;
@@ -29,5 +30,6 @@ pub mod state_machine;
 pub mod status;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod testing;
+pub mod upgrade_check;
 pub(crate) mod view_hash;
 pub mod watch;

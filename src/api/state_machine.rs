@@ -14,14 +14,16 @@ use crate::api::error::BoxError;
 use crate::api::status::Liveness;
 use crate::api::watch::{Topic, Watch};
 use crate::types::encoding::output::Output;
+use crate::types::membership::versions::ClusterVersions;
 use crate::types::time_limit::TimeLimit;
 
 /// Writes the state of a state machine at one point in time. See [`StateMachine::state_view`].
 pub type StateView = Box<dyn FnOnce(&mut dyn io::Write) -> Result<(), BoxError> + Send>;
 
-/// Returns the feature level that a command needs, or an error if a typed state machine cannot
+/// Returns the versions that a command needs, or an error if a typed state machine cannot
 /// decode it. The second argument is `Entry::is_exact`.
-pub(crate) type CommandCheck = Arc<dyn Fn(&[u8], bool) -> Result<u32, BoxError> + Send + Sync>;
+pub(crate) type CommandCheck =
+    Arc<dyn Fn(&[u8], bool) -> Result<ClusterVersions, BoxError> + Send + Sync>;
 
 /// The answer to a query, or the topic for which a watch waits.
 pub(crate) type ReadResult = Result<Result<Output, Topic>, BoxError>;
@@ -346,6 +348,19 @@ pub trait StateMachine: Any + Send {
     /// the next index that it receives.
     fn on_cluster_restore(&mut self, unix_time: Duration) {
         let _ = unix_time;
+    }
+
+    /// Called when the cluster agrees on a higher [`program_version`](crate::Config::program_version). Does
+    /// nothing by default. Migrate the state here: no older version will ever read it.
+    ///
+    /// Every node calls this function at the same position in the log, before the first command of the new
+    /// version. It must be deterministic. A deployment can skip versions, so test for `old < 2 && new >= 2`.
+    /// A new cluster rises from 0 before its first command.
+    ///
+    /// A restart repeats the call, unless a snapshot or [`applied`](StateMachine::applied) covers its
+    /// position.
+    fn on_program_version(&mut self, old: u32, new: u32) {
+        let _ = (old, new);
     }
 
     /// Answers a query without modifying the state.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::raft::RaftConfig;
 use crate::types::liveness::Tags;
-use crate::types::membership::versions::SupportedVersions;
+use crate::types::membership::versions::{ClusterVersions, SupportedVersions};
 
 use super::peers::PeerConfig;
 use super::wire::message::LogSummary;
@@ -75,10 +75,10 @@ impl ClusterConfig {
     }
 }
 
-type Decode = dyn Fn(&[u8]) -> Option<Result<(), String>> + Send + Sync;
+type Decode = dyn Fn(&[u8], ClusterVersions) -> Option<Result<(), String>> + Send + Sync;
 
-/// A function that returns why the state machine cannot decode the value of a command. It returns
-/// `None` if it has no time now.
+/// A function that returns why the state machine of a cluster with these versions cannot decode the value of
+/// a command. It returns `None` if it has no time now.
 #[derive(Clone)]
 pub struct CommandDecoder(pub Arc<Decode>);
 

@@ -305,6 +305,11 @@ impl Cluster {
         first
     }
 
+    /// Records the members that have differed or not reported in the comparison at `index`.
+    pub fn on_compared(&mut self, index: Index, failed: Vec<String>) {
+        self.members.on_compared(index, failed);
+    }
+
     /// Records that the state machine has applied the log up to `index`.
     pub fn applied(&mut self, index: Index) {
         if index > self.cx.raft.last_applied() {

@@ -239,7 +239,9 @@ impl Proposals {
             Some(Operation::Command(command)) if command.step.is_some() => command,
             _ => return Ok(bytes),
         };
-        let result = (decoder.0)(&bytes[command.value_range]).ok_or(StepError::Full)?;
+        // The command follows the latest membership in this log.
+        let versions = cx.members().map(|members| members.versions).unwrap_or_default();
+        let result = (decoder.0)(&bytes[command.value_range], versions).ok_or(StepError::Full)?;
         let Err(reason) = result else { return Ok(bytes) };
         if self.refused.insert(from) {
             let name = cx.name_of(from);

@@ -7,6 +7,7 @@ use crate::raft::{Raft, WriteBatch};
 use crate::types::ids::{Index, NodeId, Time};
 use crate::types::liveness::LivenessTable;
 use crate::types::membership::Membership;
+use crate::types::membership::versions::ClusterVersions;
 use crate::types::snapshot::SnapshotMeta;
 
 use super::bootstrap::bootstrap_wait;
@@ -55,9 +56,13 @@ impl Cluster {
         self.members.agreed(&self.cx)
     }
 
-    /// Returns the feature level of the committed membership, or 0 if there is none.
+    /// Returns the versions of the committed membership, or zeros if there is none.
+    pub fn versions(&self) -> ClusterVersions {
+        self.cx.committed_versions().unwrap_or(ClusterVersions::NONE)
+    }
+
     pub fn feature_level(&self) -> u32 {
-        self.cx.committed_versions().map_or(0, |versions| versions.features)
+        self.versions().features
     }
 
     /// Returns whether the committed feature level allows the operations of this build. The level
@@ -194,6 +199,11 @@ impl Cluster {
         let probation_us =
             agreed.probation_us(self.cx.raft.me(), self.cx.config.failure_timeout_us?);
         (probation_us > 0).then_some(probation_us)
+    }
+
+    /// Returns the entry after which a comparison must start before this leader raises the versions.
+    pub fn comparison_needed_after(&self) -> Option<Index> {
+        self.members.comparison_needed_after()
     }
 
     /// Returns the members that keep this leader from raising the versions of the cluster.

@@ -331,6 +331,12 @@ impl MachineHost {
         self.notify(Callback::ClusterRestore, index, |it| it.on_cluster_restore(unix_time));
     }
 
+    pub(super) fn on_program_version(&mut self, old: u32, new: u32, index: Index) {
+        if new > old {
+            self.notify(Callback::ProgramVersion, index, |it| it.on_program_version(old, new));
+        }
+    }
+
     pub(super) fn on_tick(&mut self, time_us: u64, index: Index) {
         if index <= self.contains {
             return;

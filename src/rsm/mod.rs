@@ -215,7 +215,7 @@ impl ReplicatedState {
         payload: &Bytes,
         outcomes: &mut Vec<SessionOutcome>,
     ) {
-        self.state.advance(index, term);
+        self.advance(index, term);
         self.state.client_entries += 1;
         match Operation::decode(payload) {
             Some(Operation::Command(command)) => self.apply_command(payload, &command, outcomes),
@@ -228,6 +228,15 @@ impl ReplicatedState {
             None => {}
         }
         self.state.expire(&self.own, outcomes);
+    }
+
+    #[inline]
+    fn advance(&mut self, index: Index, term: Term) {
+        self.state.advance(index, term);
+        // The state machine must keep its initial state until the snapshot of the first entry exists.
+        if index == Index(2) {
+            self.machine.on_program_version(0, self.state.program_version, index);
+        }
     }
 
     fn apply_command(
@@ -304,10 +313,14 @@ impl ReplicatedState {
     /// Applies a committed entry that is internal to the protocol. It must be the next one in the
     /// log.
     pub fn apply_internal(&mut self, index: Index, term: Term, entry: &InternalEntry) {
-        self.state.advance(index, term);
+        self.advance(index, term);
         match entry {
             InternalEntry::Members(members) => {
-                self.state.program_version = members.versions.program;
+                let new = members.versions.program;
+                let old = std::mem::replace(&mut self.state.program_version, new);
+                if index > Index(1) {
+                    self.machine.on_program_version(old, new, index);
+                }
                 self.set_members(members);
                 if index == Index(1) && legacy::starts_without_old_formats(members) {
                     self.machine.on_new_cluster();

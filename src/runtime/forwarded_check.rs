@@ -21,9 +21,12 @@ impl ForwardedCheck {
     pub(super) fn decoder(&self, check: CommandCheck, config: &Config) -> CommandDecoder {
         let limit = Duration::from_micros(config.settings().election_timeout_us.0 / 5);
         let stopwatch = Arc::clone(&self.0);
-        CommandDecoder(Arc::new(move |value| {
+        CommandDecoder(Arc::new(move |value, agreed| {
             let used = stopwatch.lock().get_or_insert_with(Stopwatch::start).roughly_elapsed();
-            (used < limit).then(|| decode_value(&check, value).map(drop))
+            (used < limit).then(|| {
+                let needed = decode_value(&check, value)?;
+                agreed.refusal(needed).map_or(Ok(()), Err)
+            })
         }))
     }
 

@@ -30,6 +30,7 @@ mod disk_thread;
 mod error_queue;
 mod event_loop;
 pub(crate) mod export;
+mod foreign_data;
 mod forwarded_check;
 mod logging;
 pub(crate) mod mailbox;

@@ -21,6 +21,7 @@ use crate::types::ids::Index;
 use crate::types::keyring::Keyring;
 use crate::types::membership::Membership;
 
+use super::foreign_data::keep_foreign_data;
 use super::open_storage;
 
 /// Identifies the socket in `mio`.
@@ -91,6 +92,11 @@ pub(crate) fn open_resources(
     let (state_machine, initial_state) = catch_unwind(AssertUnwindSafe(|| {
         let _guard = callback_guard::enter();
         let machine = config.make_state_machine(name).transpose()?;
+        if let (Some(machine), Some((_, saved)), Some(dir)) =
+            (&machine, &disk, config.node_dir(name))
+        {
+            keep_foreign_data(&**machine, saved, &dir, name)?;
+        }
         let digest = machine.as_deref().filter(|_| is_compared).and_then(initial_digest);
         Ok::<_, BoxError>((machine, digest))
     }))

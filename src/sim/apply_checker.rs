@@ -605,6 +605,10 @@ impl StateMachine for RecordingStateMachine {
         self.machine.next_tick()
     }
 
+    fn on_program_version(&mut self, old: u32, new: u32) {
+        self.machine.on_program_version(old, new);
+    }
+
     fn on_cluster_restore(&mut self, unix_time: Duration) {
         self.machine.on_cluster_restore(unix_time);
     }

@@ -172,6 +172,8 @@ use crate::rsm::SESSION_SPAN;
 use crate::sim::checker::{Property, PropertyViolation};
 use crate::threads::callback_guard;
 
+pub use crate::api::upgrade_check::{Program, UpgradeProblem, check_upgrade};
+
 pub use self::false_positives::{FalsePositiveReport, FalsePositiveRun, OneWay};
 pub use self::faults::Faults;
 pub use self::report::{Report, Violation};

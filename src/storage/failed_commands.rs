@@ -40,7 +40,7 @@ const SKIP: &str = "skip-";
 ///
 /// - [`Error::Io`]: The node is running, or the directory cannot be read or written.
 /// - [`Error::Storage`]: The entry is no command in this log, a snapshot covers it, or the node has
-///   failed at a later entry. Or the log is damaged.
+///   not failed there. Or the log is damaged.
 ///
 /// ```no_run
 /// kontiki::skip("data/node0", 1712)?;
@@ -59,9 +59,25 @@ pub fn skip(dir: impl AsRef<Path>, index: u64) -> Result<(), Error> {
     };
     let entry = (index, command_term(&saved, index).map_err(refuse)?);
     let known = FailedCommands::read(&files, &saved)?;
-    // A client may have received the reply to this command.
-    if known.failure.is_some_and(|(failed, _)| index < failed) && !known.skipped.contains(&entry) {
-        return Err(refuse("this node has applied it, and has failed at a later entry").into());
+    match known.failure {
+        _ if known.skipped.contains(&entry) => {}
+        Some((failed, _)) if failed == index => {}
+        // A client may have received the reply to this command.
+        Some((failed, _)) if failed > index => {
+            return Err(refuse("this node has applied it, and has failed at a later entry").into());
+        }
+        _ => {
+            return Err(StorageError::Unusable {
+                file: files.describe(""),
+                problem: format!("cannot skip entry {index}, because this node has not failed there"),
+                remedy: format!(
+                    "If it has applied the command, a client may rely on it: delete the files \
+                     {SKIP}{index}-* of the other nodes, and repair their hosts. If it is only behind, \
+                     start it with the others, and repeat this after it has failed"
+                ),
+            }
+            .into());
+        }
     }
     Ok(mark_skipped(&files, &[entry])?)
 }
@@ -123,7 +139,7 @@ pub(crate) fn prepare_start<F: FileSystem>(
 
 /// Records that the state machine has failed at this command. Returns the reason with the remedy.
 pub(crate) fn record_failure<F: FileSystem>(files: &F, index: Index, reason: &str) -> String {
-    // The disk may be the cause of the failure. Only `inspect` needs the file.
+    // The disk may be the cause of the failure. `skip` then refuses, which is right.
     let _ = create(files, &format!("{FAILED}{index}"), reason.as_bytes());
     format!("{reason}. {}", remedy(index))
 }

@@ -34,9 +34,10 @@ pub(crate) enum Callback {
     OnCommit,
     Digest,
     EndBatch,
+    ProgramVersion,
 }
 
-const CALLBACKS: [Callback; 13] = [
+const CALLBACKS: [Callback; 14] = [
     Callback::Other,
     Callback::Apply,
     Callback::LivenessChange,
@@ -50,6 +51,7 @@ const CALLBACKS: [Callback; 13] = [
     Callback::OnCommit,
     Callback::Digest,
     Callback::EndBatch,
+    Callback::ProgramVersion,
 ];
 
 impl fmt::Display for Callback {
@@ -67,6 +69,7 @@ impl fmt::Display for Callback {
             Callback::Restore => "StateMachine::restore",
             Callback::Digest => "StateMachine::digest",
             Callback::EndBatch => "StateMachine::end_batch",
+            Callback::ProgramVersion => "StateMachine::on_program_version",
             Callback::OnCommit => "the on_commit callback",
         })
     }

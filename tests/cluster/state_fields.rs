@@ -99,7 +99,7 @@ fn a_renamed_field_stops_the_node_until_it_has_an_alias() {
             _ => None,
         }),
     };
-    assert!(reason.contains(r#"#[serde(alias = "amount")]"#), "{reason}");
+    assert!(reason.contains(r#"#[serde(rename = "amount")]"#), "{reason}");
     assert!(reason.contains("no field `amount`") && !reason.contains("secret"), "{reason}");
     drop(node);
     assert_eq!(newest_snapshot(&cluster), before);

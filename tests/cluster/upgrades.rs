@@ -1,10 +1,15 @@
 //! Rolling upgrades to a new version of the program.
 
-use kontiki::{Entry, Fatal, Replicated, Role, prometheus};
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use kontiki::{BoxError, Config, Entry, Fatal, Replicated, Restorable, Role, prometheus};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::common::{Cluster, ClusterBuilder, ask, state, until, while_repeating};
+use crate::common::{Cluster, ClusterBuilder, ask, request_error, state, until, while_repeating};
 
 /// The program version at each command.
 #[derive(Default, Serialize, Deserialize)]
@@ -96,4 +101,91 @@ fn the_program_version_does_not_fall_after_a_stop() {
     cluster.node(0).start().expect("the node starts again");
     until("a pre-vote", || cluster.status_of(0).role == Role::PreCandidate);
     assert_eq!(cluster.status_of(0).program_version, 2);
+}
+
+/// Its restore waits until the test lets it fail, if it has a receiver.
+struct Unrestorable(Option<Arc<Mutex<Receiver<()>>>>);
+
+impl Replicated for Unrestorable {
+    type Command = ();
+    type Reply = ();
+    fn apply(&mut self, (): (), _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
+}
+
+impl Restorable for Unrestorable {
+    fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn load_snapshot(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        self.0.as_ref().map_or(Ok(()), |it| Ok(it.lock().unwrap().recv()?))
+    }
+}
+
+#[test]
+fn the_old_version_runs_again_if_the_restore_of_the_new_one_fails_late() {
+    let old = |config: Config| config.state_machine(|_| Unrestorable(None)).program_version(1);
+    let mut cluster = ClusterBuilder::voters(3).durable().configure(old).start();
+    cluster.commit_everywhere(0, json!(null));
+    let old_configs = cluster.configs.clone();
+    let (sender, receiver) = mpsc::channel();
+    let receiver = Arc::new(Mutex::new(receiver));
+    (0..3).for_each(|node| cluster.drop_node(node));
+    for node in 0..3 {
+        let receiver = Arc::clone(&receiver);
+        let machine = move |_: &str| Unrestorable(Some(Arc::clone(&receiver)));
+        cluster.configs[node] = old_configs[node].clone().state_machine(machine);
+        restart_with_version(&mut cluster, node, 2);
+    }
+    // The leader waits for nine seconds, and then starts the comparison.
+    let leader = cluster.wait_leader();
+    thread::sleep(Duration::from_secs(12));
+    assert_eq!(cluster.status_of(leader).program_version, 1);
+    drop(sender);
+    until("the failures", || (0..3).all(|it| !cluster.status_of(it).health().is_alive()));
+
+    (0..3).for_each(|node| cluster.drop_node(node));
+    cluster.configs = old_configs;
+    (0..3).for_each(|node| _ = cluster.restart(node));
+    cluster.commit_everywhere(0, json!(null));
+}
+
+/// The command is the version that it needs. The state lists the rises.
+#[derive(Default, Serialize, Deserialize)]
+struct Rises(Vec<(u32, u32)>);
+
+impl Replicated for Rises {
+    type Command = u32;
+    type Reply = ();
+    fn apply(&mut self, _: u32, _: &Entry) -> Result<(), Fatal> {
+        Ok(())
+    }
+    fn version_of(command: &u32) -> u32 {
+        *command
+    }
+    fn on_program_version(&mut self, old: u32, new: u32) {
+        self.0.push((old, new));
+    }
+}
+
+#[test]
+fn a_command_is_refused_until_its_version_has_risen_and_the_hook_runs_once() {
+    let configure = |config: Config| config.state_machine(|_| Rises::default()).program_version(1);
+    let mut cluster = ClusterBuilder::voters(3).durable().configure(configure).start();
+    cluster.commit_everywhere(0, json!(1));
+    for node in 0..3 {
+        restart_with_version(&mut cluster, node, 3);
+        cluster.wait_voter(node);
+        let error = request_error(cluster.node(node), json!(2)).to_string();
+        assert!(
+            error.contains("needs program version 2, but the cluster has agreed on 1"),
+            "{error}"
+        );
+    }
+    until("version 3", || cluster.status_of(0).program_version == 3);
+    cluster.commit_everywhere(0, json!(3));
+    cluster.kill(1);
+    cluster.restart(1);
+    assert!(cluster.all().all(|node| state(node) == json!([[0, 1], [1, 3]])));
 }

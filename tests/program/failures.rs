@@ -125,13 +125,20 @@ fn a_cluster_continues_after_each_node_has_skipped_a_command() {
     assert_contains(&summary, &format!("can start: only if it no longer fails at entry {index}"));
     assert_contains(&summary, "an unlucky amount. If all nodes fail");
 
-    // Both voters have the committed entry, even if one has not applied it.
+    // The follower may not have learned that the entry is committed.
     cluster.all().for_each(RaftNode::stop);
-    for folder in [0, 1].map(|node| cluster.folder(node)) {
-        assert_contains(&run("skip", &folder, Some(index), 0), "each other node");
-        assert_contains(&run("inspect", &folder, None, 0), "skips the command at entry");
-    }
+    let skip = |node: usize| {
+        assert_contains(&run("skip", &cluster.folder(node), Some(index), 0), "each other node");
+        assert_contains(
+            &run("inspect", &cluster.folder(node), None, 0),
+            "skips the command at entry",
+        );
+    };
+    skip(leader);
     cluster.all().for_each(|node| node.start().expect("the node starts"));
+    assert_eq!(wait_for_failure(cluster.node(1 - leader)), index);
+    skip(1 - leader);
+    cluster.node(1 - leader).start().expect("the node starts");
     for node in [0, 1] {
         until("a ready node", || cluster.status_of(node).health() == Health::Ready);
         until("a snapshot after the entry", || {
@@ -146,6 +153,15 @@ fn a_cluster_continues_after_each_node_has_skipped_a_command() {
     let new = cluster.add_voter(0);
     assert_eq!(Client::<Sum>::new(cluster.node(new)).query(|sum| sum.0).wait(), Ok(3));
     assert!(!committed.lock().unwrap().contains(&json!(13)));
+}
+
+#[test]
+fn skip_refuses_a_command_that_the_node_has_applied_before_a_crash() {
+    let machine = |config: Config| config.state_machine(|_| Sum::default());
+    let mut cluster = ClusterBuilder::voters(1).durable().configure(machine).start();
+    let index = cluster.commit_everywhere(0, 1.into());
+    cluster.kill(0);
+    assert_contains(&run("skip", &cluster.folder(0), Some(index), 1), "has not failed there");
 }
 
 #[test]

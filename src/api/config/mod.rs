@@ -447,9 +447,10 @@ impl Config {
     ///
     /// During a rolling upgrade, some nodes run the old version and some the new one. The cluster
     /// agrees on the lowest version among all members, and
-    /// [`Status::program_version`](crate::Status::program_version) returns it. Send new commands
-    /// only after this agreed version has increased. It never decreases, so a node with a lower
-    /// version stops with an error. See [`guide::upgrades`](crate::guide::upgrades#feature-levels).
+    /// [`Status::program_version`](crate::Status::program_version) returns it. The cluster refuses a
+    /// command until it has the version that the [command needs](crate::Replicated::version_of). The
+    /// agreed version never decreases, so a node with a lower one stops with an error. See
+    /// [`guide::upgrades`](crate::guide::upgrades#feature-levels).
     ///
     /// If the config also contains the key `program_version`, the lower version counts.
     ///

@@ -177,6 +177,14 @@ impl Members {
         }
     }
 
+    pub fn comparison_needed_after(&self) -> Option<Index> {
+        self.version_raise.comparison_needed_after()
+    }
+
+    pub fn on_compared(&mut self, index: Index, failed: Vec<String>) {
+        self.version_raise.on_compared(index, failed);
+    }
+
     /// Returns the members that keep this leader from raising the versions of the cluster.
     pub fn version_blockers(&self) -> &[String] {
         self.version_raise.blockers()

@@ -1,10 +1,13 @@
 //! Raises the versions of the cluster after a rolling upgrade, and stops a node that does not
 //! support them. The rules are in `types::membership::versions`.
+//!
+//! A rise closes the way back, so the new program must have worked before. A member reports in a
+//! comparison only after it has restored its state and applied the log, which proves this.
 
 use crate::cluster::context::{Context, MOVED_AFTER_TIMEOUTS, Memberships};
 use crate::cluster::peers::Peer;
 use crate::cluster::peers::versions::{allowed_versions, check_versions, common_versions};
-use crate::types::ids::Time;
+use crate::types::ids::{Index, Time};
 use crate::types::membership::versions::{ClusterVersions, MIN_FEATURE_LEVEL};
 use crate::types::membership::{Member, Membership};
 
@@ -18,13 +21,42 @@ const RAISE_AFTER_TIMEOUTS: u64 = 3 * MOVED_AFTER_TIMEOUTS;
 pub struct VersionRaise {
     /// Higher versions that all members support, and since when.
     supported_versions: Option<(ClusterVersions, Time)>,
+    trial: Trial,
     /// The members that are silent, or lack the versions of this node, while the cluster has lower ones.
     blockers: Vec<String>,
     /// When to warn of the blockers, unless they change before.
     warn_at: Option<Time>,
 }
 
+/// The comparison before a rise.
+#[derive(Clone, Debug, Default)]
+enum Trial {
+    #[default]
+    NotDue,
+    /// It must start after this entry. These members have differed or not reported in the last one.
+    Needed {
+        after: Index,
+        failed: Vec<String>,
+    },
+    Passed,
+}
+
 impl VersionRaise {
+    pub fn comparison_needed_after(&self) -> Option<Index> {
+        match self.trial {
+            Trial::Needed { after, .. } => Some(after),
+            Trial::NotDue | Trial::Passed => None,
+        }
+    }
+
+    /// Records the members that have differed or not reported in the comparison at `index`.
+    pub fn on_compared(&mut self, index: Index, failed: Vec<String>) {
+        if let Some(after) = self.comparison_needed_after().filter(|after| index > *after) {
+            self.trial =
+                if failed.is_empty() { Trial::Passed } else { Trial::Needed { after, failed } };
+        }
+    }
+
     pub fn blockers(&self) -> &[String] {
         &self.blockers
     }
@@ -38,7 +70,7 @@ impl VersionRaise {
             others.is_some_and(|node_id| {
                 cx.peers.by_node_id(node_id).is_none_or(|peer| !peer.supports(own))
                     || !cx.peers.is_heard(&member.name, now)
-            })
+            }) || matches!(&self.trial, Trial::Needed { failed, .. } if failed.contains(&member.name))
         };
         let candidates = if own == members.versions { &[] } else { &members.members[..] };
         let blockers = Vec::from_iter(candidates.iter().filter(blocks).map(|it| it.name.clone()));
@@ -49,7 +81,8 @@ impl VersionRaise {
         } else if self.warn_at.take_if(|at| *at <= now).is_some() {
             cx.warn(format!(
                 "cannot raise the cluster to program version {} and feature level {}, because these \
-                 members are older or do not answer: {}. Upgrade, start or remove them",
+                 members are older, do not answer, or lack the state of the others: {}. Upgrade, start \
+                 or remove them",
                 own.program,
                 own.features,
                 blockers.join(", ")
@@ -87,18 +120,30 @@ impl VersionRaise {
 
         let Some(versions) = versions else {
             self.supported_versions = None;
+            self.trial = Trial::NotDue;
             return None;
         };
         let since = match self.supported_versions {
             Some((supported, since)) if supported == versions => since,
-            _ => now,
+            _ => {
+                self.trial = Trial::NotDue;
+                now
+            }
         };
         self.supported_versions = Some((versions, since));
         let is_due =
             now.since(since) >= RAISE_AFTER_TIMEOUTS * cx.config.raft.election_timeout_us.1;
+        if is_due && matches!(self.trial, Trial::NotDue) {
+            self.trial = match cx.config.has_machine {
+                true => Trial::Needed { after: cx.raft.log().last_index(), failed: Vec::new() },
+                false => Trial::Passed,
+            };
+        }
         // A member that has just been stopped may return with the old program.
         let mut followers = cx.raft.leader_state()?.progress().keys();
-        if is_due && followers.all(|member| cx.raft.is_in_contact(*member, now)) {
+        if matches!(self.trial, Trial::Passed)
+            && followers.all(|member| cx.raft.is_in_contact(*member, now))
+        {
             let next = Membership { versions, ..members.clone() };
             cx.trace_step(|| {
                 let ClusterVersions { features, program } = versions;

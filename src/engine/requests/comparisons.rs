@@ -1,5 +1,5 @@
-//! Compares the states of the nodes: on request, after a change (`comparison_schedule`), or because this
-//! node needs a *check* of its own state (`engine::repair`).
+//! Compares the states of the nodes: on request, after a change (`comparison_schedule`), before the versions
+//! of the cluster rise, or because this node needs a *check* of its own state (`engine::repair`).
 //!
 //! ```text
 //!   a node proposes ──► each node hashes its ──► each node proposes ──► each node judges
@@ -515,6 +515,8 @@ impl<T> Comparisons<T> {
         if !self.is_open() {
             if let Some(start) = self.requested_start(proposer.cluster) {
                 wake_at(self.propose_requested(&mut proposer, start));
+            } else if let Some(after) = proposer.cluster.comparison_needed_after() {
+                wake_at(self.compare_before_rise(&mut proposer, routine, after));
             } else if proposer.cluster.raft().leads() || !standing.is_serving {
                 if !standing.is_serving {
                     self.schedule.repeat(now);
@@ -523,6 +525,38 @@ impl<T> Comparisons<T> {
             }
         }
         self.next_attempt_at = next_at;
+    }
+
+    /// Passes the result of a comparison after this entry to the cluster, and starts one if it is missing or
+    /// old. Returns when to call this again at the latest.
+    fn compare_before_rise(
+        &mut self,
+        proposer: &mut Proposer<'_>,
+        start: ComparisonStart,
+        after: Index,
+    ) -> Option<Time> {
+        let mut due_at = self.proposed_until;
+        if let Some(comparison) = self.current.as_deref().filter(|it| it.index > after) {
+            let members = proposer.cluster.members().map_or(&[][..], |it| &it.members);
+            let has_failed = |member: &&Member| {
+                member
+                    .node_id
+                    .is_some_and(|it| !comparison.has_report(it) || comparison.needs_repair(it))
+            };
+            let failed = members.iter().filter(has_failed).map(|it| it.name.clone()).collect();
+            proposer.cluster.on_compared(comparison.index, failed);
+            proposer.cluster.comparison_needed_after()?;
+            due_at = due_at.max(self.started_at.plus(self.timeout_us));
+        }
+        if proposer.now < due_at {
+            return Some(due_at);
+        }
+        let mut delivery = Delivery::NEW;
+        let next_at = proposer.propose(&mut delivery, ComparisonStep::Start(start));
+        if delivery.attempts > 0 {
+            self.proposed_until = proposer.now.plus(self.timeout_us);
+        }
+        next_at
     }
 
     /// Returns when to call this again at the latest.

@@ -314,10 +314,10 @@ impl<T> PendingRequests<T> {
         self.results.extend(self.queries.take_all().map(|it| (it, Err(diverged()))));
     }
 
-    /// Ends the commands for which the feature level of the cluster is too low. The state of this
+    /// Ends the commands for which the versions of the cluster are too low. The state of this
     /// node contains everything that was committed before `fresh_at`.
     pub(super) fn refuse_above_level(&mut self, cluster: &Cluster, fresh_at: Time) {
-        self.commands.refuse_above_level(cluster.feature_level(), fresh_at, &mut self.results);
+        self.commands.refuse_above_level(cluster.versions(), fresh_at, &mut self.results);
     }
 
     /// Starts the queries whose earlier commands have ended. Returns whether there were any.

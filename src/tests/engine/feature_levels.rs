@@ -13,6 +13,7 @@ use crate::sim::harness::SECOND;
 use crate::types::ids::Index;
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::Payload;
+use crate::types::membership::versions::ClusterVersions;
 use crate::types::operation::{Operation, session_and_seq};
 
 /// The nodes support level 6, and their configs limit the cluster to `level`.
@@ -26,7 +27,7 @@ fn start(size: usize, level: u32, seed: u64) -> TestCluster {
 fn command(value: u64, level: u32) -> Request {
     let mut request = Request::command(&value);
     let RequestKind::Command { buf } = &mut request.kind else { unreachable!() };
-    buf.set_feature_level(level);
+    buf.set_needed_versions(ClusterVersions { features: level, program: 0 });
     request
 }
 

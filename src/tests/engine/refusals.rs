@@ -11,7 +11,7 @@ use crate::sim::harness::SECOND;
 
 /// Returns a cluster with a leader. The nodes in `strict` decode only numbers.
 fn start(seed: u64, strict: &[usize], snapshot_every: u64) -> (TestCluster, usize) {
-    let only_numbers = |value: &[u8]| match value.iter().all(u8::is_ascii_digit) {
+    let only_numbers = |value: &[u8], _| match value.iter().all(u8::is_ascii_digit) {
         true => Some(Ok(())),
         false => Some(Err("not a number".to_string())),
     };

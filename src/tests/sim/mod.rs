@@ -15,3 +15,4 @@ mod nemesis;
 mod reports;
 mod seeds;
 mod settings;
+mod upgrade_table;

@@ -17,6 +17,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::types::command_number::CommandNumber;
 use crate::types::fingerprint::Fingerprint;
+use crate::types::membership::versions::ClusterVersions;
 
 use super::content::{BYTES_MARK, without_mark};
 
@@ -80,7 +81,7 @@ fn concat<const N: usize>(chunk: &'static LocalKey<RefCell<Chunk>>, parts: [&[u8
 
 /// The value of a command (`encoding::content`) and its request id, with free space in front of them.
 /// So that requests stay small, the free space starts with the flag `is_checked`, the length of
-/// the id, the feature level and the optional fingerprint.
+/// the id, the feature level, the optional fingerprint and the program version.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CommandBuf(BytesMut);
 
@@ -133,15 +134,18 @@ impl CommandBuf {
         self.0[0] == 1
     }
 
-    /// Records the feature level that the command needs.
-    pub(crate) fn set_feature_level(&mut self, level: u32) {
-        self.0[3..7].copy_from_slice(&level.to_le_bytes());
+    /// Records the versions that the command needs.
+    pub(crate) fn set_needed_versions(&mut self, needed: ClusterVersions) {
+        self.0[3..7].copy_from_slice(&needed.features.to_le_bytes());
+        self.0[12..16].copy_from_slice(&needed.program.to_le_bytes());
     }
 
-    /// Returns the feature level that the command needs, or 0 if none was recorded.
+    /// Returns the versions that the command needs, or zeros if none were recorded.
     #[inline]
-    pub(crate) fn feature_level(&self) -> u32 {
-        u32::from_le_bytes(self.0[3..7].try_into().expect("four bytes"))
+    pub(crate) fn needed_versions(&self) -> ClusterVersions {
+        let number =
+            |at: usize| u32::from_le_bytes(self.0[at..at + 4].try_into().expect("four bytes"));
+        ClusterVersions { features: number(3), program: number(12) }
     }
 
     /// Computes the fingerprint of the value if the program has given it an id.

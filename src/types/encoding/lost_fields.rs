@@ -61,6 +61,17 @@ impl<'a> Restored<'a> {
         lost.map(|(field, _)| field.name)
     }
 
+    /// Returns the name of a dropped field if the state has more data than the snapshot. The field may have
+    /// been renamed, and a default has then replaced its zero.
+    pub(super) fn replaced_field(&self) -> Option<&'a str> {
+        let name = self.ignored.first()?;
+        let count = |bytes: &[u8]| {
+            let mut count = 0_u64;
+            visit_fields(bytes, &mut |_, _| count += 1).map(|()| count)
+        };
+        (count(self.written)? > count(self.snapshot)?).then_some(name)
+    }
+
     /// Counts the fields by a key. Returns the keys of which the snapshot has more, if there are any.
     fn surplus(&self, key: impl Fn(&Field<'_>) -> Option<u64>) -> Option<HashMap<u64, i64>> {
         let mut counts = HashMap::new();

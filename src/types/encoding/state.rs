@@ -104,7 +104,7 @@ fn fallback<T: Serialize>(state: &T, shape: Shape, json_bytes: usize) -> Fallbac
     to_message_pack(state).map_or(Fallback::None, Fallback::Written)
 }
 
-/// Decodes a snapshot. Fails if the type drops a field that is not empty.
+/// Decodes a snapshot. Fails if the type drops a field that is not empty, or replaces an empty one by data.
 pub(crate) fn restore<T: Serialize + DeserializeOwned>(snapshot: &[u8]) -> Result<T, BoxError> {
     let mut ignored = BTreeSet::new();
     let (state, is_ignored_complete) = match load_and_list::<T>(snapshot, &mut ignored) {
@@ -127,13 +127,13 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(snapshot: &[u8]) -> Resul
         copy.is_ok_and(|copy| copy.and_then(|it| digest(&it)) == Some(expected))
     };
     let restored = Restored { snapshot, written: &written, ignored: &ignored, is_ignored_complete };
-    let Some(name) = restored.lost_field(is_same).map(excerpt) else { return Ok(state) };
+    let name = restored.lost_field(is_same).or_else(|| restored.replaced_field());
+    let Some(name) = name.map(excerpt) else { return Ok(state) };
     Err(format!(
         "the state has no field `{name}`, so its data in the snapshot would be lost. If you have \
-         renamed the field, add `#[serde(alias = \"{name}\")]`. To drop the data, keep the field \
-         and its type with `#[serde(default, skip_serializing)]`. In both cases, also raise \
-         `program_version`, because the state gets another hash. If a newer version of the program \
-         has added the field, start that version"
+         renamed the field, keep its stored name with `#[serde(rename = \"{name}\")]`. To drop the \
+         data, keep the field, and empty it in `on_program_version`. If a newer version of the \
+         program has added the field, start that version"
     )
     .into())
 }
@@ -393,6 +393,21 @@ mod tests {
         check_fields::<Event>(r#"{"type":"Placed","item":{FIELDS}}"#);
         check_fields::<Untagged>(r#"{"order":{FIELDS}}"#);
         check_fields::<Flattened>("{FIELDS}");
+    }
+
+    #[test]
+    fn a_renamed_field_is_found_if_a_default_replaces_its_zero() {
+        #[derive(Serialize, Deserialize)]
+        struct Tickets {
+            #[serde(default = "all_tickets", alias = "unsold")]
+            available: u8,
+        }
+        fn all_tickets() -> u8 {
+            100
+        }
+        assert_eq!(lost::<Tickets>(r#"{"left":0}"#).unwrap(), "left");
+        assert_eq!(lost::<Tickets>("{}"), None);
+        assert_eq!(lost::<Tickets>(r#"{"unsold":5,"fees":0}"#), None);
     }
 
     #[test]

@@ -10,10 +10,10 @@
 //! changes, so any two nodes can find out whether they have a protocol version in common.
 //!
 //! The membership in the log contains the feature level and the program version of the cluster. The
-//! leader raises them when all members have supported a higher one for some seconds, but the
-//! feature level at most to `max_feature_level` in its config. They never decrease, so a node that
-//! does not support them cannot take part any more. Members that have not joined yet count only
-//! while they run.
+//! leader raises them when all members have supported a higher one for some seconds, and have then
+//! taken part in a comparison of their states. It raises the feature level at most to
+//! `max_feature_level` in its config. They never decrease, so a node that does not support them cannot
+//! take part any more. Members that have not joined yet count only while they run.
 //!
 //! A node reads the data of all feature levels, but writes only those from `MIN_FEATURE_LEVEL` on. It
 //! ignores a peer that lacks this level. So a leader can raise a lower level at once. Until then,
@@ -141,6 +141,33 @@ impl Default for ClusterVersions {
 }
 
 impl ClusterVersions {
+    /// The needs of a command that each cluster can apply.
+    pub const NONE: ClusterVersions = ClusterVersions { features: 0, program: 0 };
+
+    /// Returns whether a cluster with these versions can apply a command with these needs.
+    #[inline]
+    pub fn allow(self, needed: ClusterVersions) -> bool {
+        needed.features <= self.features && needed.program <= self.program
+    }
+
+    /// Returns why a cluster with these versions refuses a command, if it does.
+    pub fn refusal(self, needed: ClusterVersions) -> Option<String> {
+        if needed.features > self.features {
+            return Some(format!(
+                "the command needs feature level {}, but the cluster has level {}; upgrade all \
+                 members, and remove the key max_feature_level",
+                needed.features, self.features
+            ));
+        }
+        (needed.program > self.program).then(|| {
+            format!(
+                "the command needs program version {}, but the cluster has agreed on {}; set this \
+                 program_version on all members, and wait until it has risen",
+                needed.program, self.program
+            )
+        })
+    }
+
     /// Returns whether the feature level must rise before this build can propose commands.
     pub fn is_outdated(self) -> bool {
         self.features < MIN_FEATURE_LEVEL
