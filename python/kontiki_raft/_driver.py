@@ -61,6 +61,9 @@ class Driver:
     def set_version(self, version: int) -> None:
         self._state._kontiki_version = version
 
+    def has_own_snapshot(self) -> bool:
+        return type(self._state).snapshot is not Replicated.snapshot
+
     def has_end_batch(self) -> bool:
         cls = type(self._state)
         return cls.end_batch is not Replicated.end_batch and kind_of(cls, "end_batch") is None
@@ -80,7 +83,7 @@ class Driver:
         state.restore(snapshot)
         former = getattr(state, "_kontiki_former", ()) if hasattr(state, "_kontiki_initial") else ()
         for name in former:
-            # Beside a new attribute, even a zero may be data, because it may have been renamed.
+            # If a new attribute has data, it may replace the zero of a renamed one.
             if name in vars(state) and (vars(state)[name] or state._kontiki_added):
                 raise Fatal(
                     f"{type(state).__name__}.__init__ does not set the attribute {name!r}, so its "
@@ -98,7 +101,7 @@ class Driver:
         own = getattr(cls, "digest", None)
         if callable(own) and kind_of(cls, "digest") is None:
             content = own(self._state)
-        elif cls.snapshot is Replicated.snapshot:
+        elif not self.has_own_snapshot():
             content = values_of(self._state, is_over)
         else:
             return None
@@ -161,6 +164,11 @@ class Driver:
             raise
         except BaseException as error:
             logger.exception("%s has raised an exception", method)
+            if method == "on_program_version":
+                # No caller would learn that the migration is half done.
+                raise Fatal(
+                    f"{method} has raised {error!r}. Correct it, and start again"
+                ) from error
             return _doubt_of(error)
         return None
 

@@ -133,7 +133,7 @@ class Replicated:
         - To remove an attribute, empty it in `on_program_version`, and drop it in the next version.
 
     A node stops if its snapshot has an attribute that `__init__` no longer sets, unless it is empty
-    and `__init__` sets no new one. The node keeps its files, and names the attribute. The pytest
+    and all new ones are empty, too. The node keeps its files, and names the attribute. The pytest
     fixture `replicated` tests an upgrade with `replicated.upgrade`.
 
     A class may keep its data in a database such as SQLite, with `snapshot`, `restore` and `digest`.
@@ -155,12 +155,12 @@ class Replicated:
     _kontiki_initial: dict[str, object]
     # The attributes that `__init__` sets only in the version that has saved the last snapshot.
     _kontiki_former: list[str]
-    # The attributes that `__init__` sets only in this version.
+    # The attributes that `__init__` sets only in this version, and that are not empty.
     _kontiki_added: list[str]
     _kontiki_version: int
 
     program_version = _AgreedVersion()
-    """In a command: the version of the program on which the cluster had agreed at its entry."""
+    """The version of the program on which the cluster had agreed at the last applied entry."""
 
     log_position: tuple[int, int]
     """The index and the term of the command that is being applied."""
@@ -172,6 +172,7 @@ class Replicated:
         """Called at the same entry on every node when the agreed version rises. Migrate here.
 
         A new cluster rises from 0, and a deployment can skip versions, so test `old < 2 <= new`.
+        An exception stops all nodes. A corrected build of the new version then repeats the call.
         """
 
     def on_member_tags(self, member: str, tags: dict[str, str]) -> None:
@@ -227,7 +228,7 @@ class Replicated:
         self.__dict__ = {name: value for name, value in state.items() if name not in deleted}
         saved = deleted[-1] if deleted and isinstance(deleted[-1], list) else []
         self._kontiki_former = [name for name in saved if name not in initial]
-        self._kontiki_added = [name for name in initial if name not in saved]
+        self._kontiki_added = [name for name in initial if initial[name] and name not in saved]
 
 
 def values_of(state: Replicated, is_over: Callable[[], bool]) -> bytes:

@@ -14,7 +14,7 @@ from ._driver import Doubt, Driver
 from .client import AsyncClient, ClientOf
 from .config import Config
 from .node import RaftNode
-from .replicated import Replicated
+from .replicated import Replicated, kind_of, version_of
 
 S = TypeVar("S", bound=Replicated)
 
@@ -163,8 +163,16 @@ class Clusters:
     process, such as the order of a set of texts, or an environment variable.
     """
 
-    def __init__(self, cleanup: contextlib.ExitStack) -> None:
+    def __init__(self, cleanup: contextlib.ExitStack, version: int | None = None) -> None:
         self._cleanup = cleanup
+        self._version = version
+
+    def at_version(self, program_version: int) -> "Clusters":
+        """Returns a fixture whose nodes have this `program_version`.
+
+        By default, they have the highest version that a command of the class needs.
+        """
+        return Clusters(self._cleanup, program_version)
 
     def __call__(self, state: type[S], *args: object, **kwargs: object) -> ClientOf[S]:
         """Starts three nodes with `state(*args, **kwargs)`, and returns a client.
@@ -173,6 +181,9 @@ class Clusters:
         the nodes, or was changed by a query.
         """
         config, checks = Config.local(_NAMES).replace(request_timeout_ms=_SECONDS * 1000), _Checks()
+        commands = (name for name in dir(state) if kind_of(state, name) == "command")
+        needed = max((version_of(state, name) for name in commands), default=0)
+        config = config.replace(program_version=needed if self._version is None else self._version)
         create = functools.partial(state, *args, **kwargs)
         nodes = [_CheckedNode(config, name, create, checks) for name in _NAMES]
         for node in nodes:
@@ -193,7 +204,7 @@ class Clusters:
         with clean stops and with crashes. `versions` has the `program_version` of the two classes.
 
         Raises `AssertionError` at the first difference, and at the first command or snapshot that a
-        version cannot read.
+        version cannot read. The test calls no hooks for ticks or members.
         """
         __tracebackhide__ = True
         calls: list[str] = []

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kontiki::bindings::Internal;
 use kontiki::{
     BoxError, Codec, CommandValidator, Entry, Fatal, Liveness, Replicated, Restorable, TimeLimit,
 };
@@ -36,8 +37,7 @@ pub struct PythonClass {
     apply: Py<PyAny>,
     validator: CommandValidator<MethodCall>,
     signatures: Arc<Signatures>,
-    /// The agreed version that the driver has.
-    program_version: u32,
+    has_own_snapshot: bool,
     /// `None` if the class has no `on_tick`, or the config has regular ticks.
     next_tick: Option<Duration>,
     has_end_batch: bool,
@@ -61,6 +61,7 @@ impl PythonClass {
                 Ok(known.check(&call.name, call.arguments, &call.keywords)?)
             });
             let has_hook: bool = driver.call_method0(py, "has_on_tick")?.extract(py)?;
+            let has_own_snapshot = driver.call_method0(py, "has_own_snapshot")?.extract(py)?;
             let next_tick = (has_hook && !has_regular_ticks).then_some(Duration::ZERO);
             let has_end_batch = driver.call_method0(py, "has_end_batch")?.extract(py)?;
             Ok(PythonClass {
@@ -68,7 +69,7 @@ impl PythonClass {
                 driver,
                 validator,
                 signatures,
-                program_version: 0,
+                has_own_snapshot,
                 next_tick,
                 has_end_batch,
                 doubt: None,
@@ -88,13 +89,6 @@ impl PythonClass {
             let result = self.driver.bind(py).call_method1(method, arguments);
             result.and_then(|it| it.extract()).map_err(|error| error.to_string())
         })
-    }
-
-    fn set_version(&mut self, version: u32) -> Result<(), String> {
-        if std::mem::replace(&mut self.program_version, version) != version {
-            self.call::<Option<String>>("set_version", (version,))?;
-        }
-        Ok(())
     }
 
     /// Calls a function of the class that has no reply. A panic is the only way to stop the node.
@@ -164,7 +158,6 @@ impl Replicated for PythonClass {
 
     fn apply(&mut self, call: MethodCall, entry: &Entry) -> Result<Outcome, Fatal> {
         keep_thread_state();
-        self.set_version(entry.program_version()).map_err(Fatal::new)?;
         let reply = Python::attach(|py| {
             let reply = self.apply.bind(py).call1((call.json, entry.index, entry.term));
             let reply = reply.and_then(|it| match it.is_exact_instance_of::<PyString>() {
@@ -201,6 +194,12 @@ impl Replicated for PythonClass {
 
     fn on_program_version(&mut self, old: u32, new: u32) {
         self.notify(("on_program_version", old, new));
+    }
+
+    fn set_program_version(&mut self, version: u32, _: Internal) {
+        if let Err(reason) = self.call::<Option<String>>("set_version", (version,)) {
+            resume_unwind(Box::new(reason));
+        }
     }
 
     fn command_validator(&self) -> Option<CommandValidator<MethodCall>> {
@@ -248,6 +247,10 @@ impl Replicated for PythonClass {
 }
 
 impl Restorable for PythonClass {
+    fn may_have_storage(&self, _: Internal) -> bool {
+        self.has_own_snapshot
+    }
+
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
         Python::attach(|py| {
             let saved =

@@ -1,12 +1,13 @@
 """A new version of a class can be deployed, and taken back."""
 
 import contextlib
+import shutil
 import sqlite3
 
 import pytest
 from support import NAMES, eventually
 
-from kontiki_raft import Client, Config, RaftNode, Refused, Replicated, command, query
+from kontiki_raft import Client, Config, RaftNode, Refused, Replicated, SharedClient, command, query
 
 
 class Tickets(Replicated):
@@ -70,6 +71,18 @@ class WithProperty(Tickets):
         return self.left
 
 
+class HalfMigrated(Tickets):
+    def on_program_version(self, old, new):
+        self.left = 0
+        raise KeyError("price")
+
+
+class WithNotes(Tickets):
+    def __init__(self):
+        super().__init__()
+        self.notes = []
+
+
 def sell_and_refund(client):
     client.sell(1)
     client.refund()
@@ -78,12 +91,49 @@ def sell_and_refund(client):
 def test_the_rules_of_the_manual_pass_the_test_of_an_upgrade(replicated):
     replicated.upgrade(Tickets, WithSales, sell_and_refund)
     replicated.upgrade(Tickets, WithProperty, lambda it: it.sell(1))
+    replicated.upgrade(WithNotes, WithSales, sell_and_refund)
+
+
+def test_the_fixture_has_the_version_that_the_commands_need(replicated):
+    client = replicated(WithSales)
+    client.sell(3)
+    assert client.read() == {"left": 97, "sales": [0, 3]}
+    client.refund()
+    with pytest.raises(Refused, match="needs program version 2"):
+        replicated.at_version(1)(WithSales).refund()
+
+
+def test_the_next_version_needs_no_earlier_migration_after_a_crash(tmp_path):
+    class Emptying(Tickets):
+        def __init__(self):
+            super().__init__()
+            self.notes = ["old"]
+
+        def on_program_version(self, old, new):
+            self.notes = []
+
+    class Asking(Tickets):
+        @query
+        def version(self):
+            return self.program_version
+
+    config = Config.local(["a"]).replace(data_dir=tmp_path / "running", program_version=2)
+    with RaftNode(config, "a", Emptying) as node:
+        Client(node).sell(1)
+        folder = tmp_path / "running" / "a"
+        eventually(lambda: not any(folder.glob("snapshot-1-*")))
+        shutil.copytree(tmp_path / "running", tmp_path / "crashed")
+    for name in ["crashed", "running"]:
+        config = config.replace(data_dir=tmp_path / name, program_version=3)
+        with RaftNode(config, "a", Asking) as node:
+            assert Client(node).version() == 2
 
 
 @pytest.mark.parametrize(
     ("new", "commands", "problem"),
     [
         (Appending, lambda it: it.sell(1), "have different states after the command"),
+        (HalfMigrated, lambda it: it.sell(1), "on_program_version has raised KeyError"),
         (Ungated, sell_and_refund, "version 1 cannot apply .*refund"),
         (Renamed, lambda it: it.sell(1), "does not set the attribute 'left'"),
         (Renamed, lambda it: it.sell(100), "does not set the attribute 'left'"),
@@ -142,7 +192,8 @@ def test_the_cluster_serves_after_a_version_that_changes_an_old_command(tmp_path
         assert states[0]["left"] == 97
 
 
-def test_a_database_that_is_copied_in_after_a_trial_start_is_kept(tmp_path):
+@pytest.mark.parametrize(("rows", "shared"), [(1000, False), (1, False), (1, True)])
+def test_a_database_that_is_copied_in_after_a_trial_start_is_kept(tmp_path, rows, shared):
     class Rows(Replicated):
         def __init__(self):
             self.db = sqlite3.connect(tmp_path / "rows.db", check_same_thread=False)
@@ -154,18 +205,27 @@ def test_a_database_that_is_copied_in_after_a_trial_start_is_kept(tmp_path):
         def restore(self, snapshot):
             self.db.executescript("DROP TABLE t;" + snapshot.decode())
 
+        @command
+        def add(self):
+            with self.db:
+                self.db.execute("INSERT INTO t VALUES ('trial')")
+
         @query
         def count(self):
             return self.db.execute("SELECT count(*) FROM t").fetchone()[0]
 
     config = Config.local(["a"]).replace(data_dir=tmp_path)
     kept = tmp_path / "a" / "obsolete-data"
-    for _ in range(2):
-        with RaftNode(config, "a", Rows) as node:
-            assert Client(node).count() == 0
+    for count in range(3):
+        with RaftNode(config, "a", Rows, shared=shared) as node:
+            assert Client(node).count() == count
+            Client(node).add()
+            if shared:
+                SharedClient(node).map("flags").put("count", count)
     assert not kept.exists()
     with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as db, db:
-        db.executemany("INSERT INTO t VALUES (?)", [(it,) for it in range(1000)])
-    with RaftNode(config, "a", Rows) as node:
+        db.execute("DELETE FROM t")
+        db.executemany("INSERT INTO t VALUES (?)", [(it,) for it in range(rows)])
+    with RaftNode(config, "a", Rows, shared=shared) as node:
         Client(node).count()
-    assert kept.read_text().count("INSERT") == 1000
+    assert kept.read_text().count("INSERT") == rows

@@ -146,6 +146,14 @@ impl<M: Replicated, E: Extension> StateMachine for Combined<M, E> {
         self.active_parts().for_each(|part| part.on_new_cluster(token));
     }
 
+    fn set_program_version(&mut self, version: u32, token: Internal) {
+        self.active_parts().for_each(|part| part.set_program_version(version, token));
+    }
+
+    fn may_have_storage(&self, token: Internal) -> bool {
+        Restorable::may_have_storage(&self.main, token)
+    }
+
     fn on_liveness_change(&mut self, member: &str, liveness: Liveness) {
         self.active_parts().for_each(|part| part.on_liveness_change(member, liveness));
     }

@@ -105,6 +105,9 @@ impl fmt::Display for Error {
         match self {
             Error::Config { key, problem, remedy } => write!(f, "{key}: {problem}; {remedy}"),
             Error::Io { doing, .. } => write!(f, "cannot {doing}"),
+            Error::Storage { file, offset: 0, problem, remedy } => {
+                write!(f, "{file}: {problem}; {remedy}")
+            }
             Error::Storage { file, offset, problem, remedy } => {
                 write!(f, "{file}, at byte {offset}: {problem}; {remedy}")
             }

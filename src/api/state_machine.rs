@@ -69,6 +69,7 @@ impl std::error::Error for Undecodable {}
 /// the index of the entry. It omits the value, which may be secret. All nodes apply the same entry,
 /// and apply it again after each restart. Therefore an `apply` that panics stops the whole cluster,
 /// until you deploy a version of the program that accepts this entry, or [`skip`](crate::skip) it.
+/// After an abort, this needs [`force_skip`](crate::force_skip).
 /// For an invalid command, return a value that describes the error instead.
 ///
 /// # Slow state machines
@@ -185,6 +186,16 @@ pub trait StateMachine: Any + Send {
     /// Called at the first entry of a cluster whose log has none of the old formats.
     #[doc(hidden)]
     fn on_new_cluster(&mut self, _: sealed::Internal) {}
+
+    /// Passes the agreed version to an interpreter, after each restore and before each rise.
+    #[doc(hidden)]
+    fn set_program_version(&mut self, _: u32, _: sealed::Internal) {}
+
+    /// Returns `false` if a new object never has data of an earlier one.
+    #[doc(hidden)]
+    fn may_have_storage(&self, _: sealed::Internal) -> bool {
+        true
+    }
 
     /// Called when a member goes up or down
     /// ([`MemberStatus::liveness`](crate::MemberStatus::liveness)). Does nothing by default.
@@ -357,8 +368,9 @@ pub trait StateMachine: Any + Send {
     /// version. It must be deterministic. A deployment can skip versions, so test for `old < 2 && new >= 2`.
     /// A new cluster rises from 0 before its first command.
     ///
-    /// A restart repeats the call, unless a snapshot or [`applied`](StateMachine::applied) covers its
-    /// position.
+    /// The old version cannot return at this point. After a panic, all nodes stop, and a corrected build of
+    /// the new version repeats the call. After a success, the node saves a snapshot, so that a later version
+    /// need not repeat it.
     fn on_program_version(&mut self, old: u32, new: u32) {
         let _ = (old, new);
     }

@@ -4,6 +4,7 @@
 //! that a leader has accepted, and in snapshots. Each step tries all of these meetings, so no seed is needed.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use serde_json::Value;
 
@@ -12,6 +13,7 @@ use crate::api::error::BoxError;
 use crate::api::replicated::{Codec, Replicated};
 use crate::api::state_machine::StateMachine;
 use crate::api::state_machine::sealed::Internal;
+use crate::threads::callback_guard::panic_message;
 use crate::types::encoding::output::Output;
 
 const NODES: usize = 3;
@@ -74,9 +76,11 @@ impl std::error::Error for UpgradeProblem {}
 /// happens once with clean stops, and once with crashes, after which a node applies commands again.
 ///
 /// The nodes compare their [digests](Replicated::digest) after each command. Without digests, they compare
-/// the replies. The commands are JSON, so that both versions can read them.
+/// the replies. So the test misses what the digest ignores, such as the order of a list. It calls no hooks for
+/// ticks or members. The commands are JSON, so that both versions can read them.
 ///
-/// ```
+#[cfg_attr(feature = "sim", doc = "```")]
+#[cfg_attr(not(feature = "sim"), doc = "```ignore")]
 /// use kontiki::sim::{Program, check_upgrade};
 /// use kontiki::{Entry, Fatal, Replicated};
 /// use serde_json::json;
@@ -121,7 +125,8 @@ pub fn check_encoded(
     }
     for has_crashes in [false, true] {
         let mut model = Model::new(old, commands, has_crashes).map_err(UpgradeProblem)?;
-        let result = model.run(old, new);
+        let result = catch_unwind(AssertUnwindSafe(|| model.run(old, new)));
+        let result = result.unwrap_or_else(|panic| Err(panic_message(&*panic).to_string()));
         result.map_err(|problem| UpgradeProblem(format!("{}: {problem}", model.step)))?;
     }
     Ok(())
@@ -143,6 +148,7 @@ struct Saved<'a> {
     by: &'a Program,
     /// Number of log entries that it contains.
     covered: usize,
+    agreed_version: u32,
     bytes: Vec<u8>,
 }
 
@@ -161,10 +167,11 @@ impl<'a> Model<'a> {
         let mut nodes = Vec::new();
         for _ in 0..NODES {
             let mut machine = create(old)?;
+            machine.set_program_version(old.version, Internal(()));
             if old.version > 0 {
                 machine.on_program_version(0, old.version);
             }
-            let saved = save(old, &*machine, 0)?;
+            let saved = save(old, &*machine, 0, old.version)?;
             nodes.push(Node { program: old, machine, saved });
         }
         let step = "before the upgrade".to_string();
@@ -199,14 +206,16 @@ impl<'a> Model<'a> {
                 node.program
             );
             if !self.has_crashes {
-                node.saved = save(node.program, &*node.machine, self.log.len())?;
+                node.saved =
+                    save(node.program, &*node.machine, self.log.len(), self.agreed_version)?;
             }
             let mut restarted = Node::restored(program, node.saved.clone())?;
             for logged in &self.log[restarted.saved.covered..] {
                 restarted.apply(logged)?;
             }
             // The next crash applies the commands from here on again.
-            restarted.saved = save(program, &*restarted.machine, self.log.len())?;
+            restarted.saved =
+                save(program, &*restarted.machine, self.log.len(), self.agreed_version)?;
             *node = restarted;
             self.compare("the restart", None)?;
             self.serve()?;
@@ -226,9 +235,10 @@ impl<'a> Model<'a> {
             }
         }
         for sender in &self.nodes {
-            let saved = save(sender.program, &*sender.machine, self.log.len())?;
+            let saved =
+                save(sender.program, &*sender.machine, self.log.len(), self.agreed_version)?;
             for receiver in leaders.iter().map(|number| self.nodes[*number].program) {
-                if Node::restored(receiver, saved.clone())?.differs_from(sender) == Some(true) {
+                if self.differ(&Node::restored(receiver, saved.clone())?, sender)? == Some(true) {
                     return Err(format!(
                         "{receiver:?} restores another state than {:?} has saved",
                         sender.program
@@ -264,10 +274,27 @@ impl<'a> Model<'a> {
         self.compare(&cause, Some(&replies))
     }
 
+    /// Returns `None` unless both nodes have a digest. Two versions may hash equal states differently, so
+    /// each one then hashes the state of the other.
+    fn differ(&self, one: &Node<'a>, other: &Node<'a>) -> Result<Option<bool>, String> {
+        let differs = one.differs_from(other);
+        if differs != Some(true) || one.program.version == other.program.version {
+            return Ok(differs);
+        }
+        for (sender, receiver) in [(one, other), (other, one)] {
+            let saved =
+                save(sender.program, &*sender.machine, self.log.len(), self.agreed_version)?;
+            if Node::restored(receiver.program, saved)?.differs_from(receiver) == Some(true) {
+                return Ok(Some(true));
+            }
+        }
+        Ok(Some(false))
+    }
+
     fn compare(&self, cause: &str, replies: Option<&[Value]>) -> Result<(), String> {
         let first = &self.nodes[0];
         for (number, node) in self.nodes.iter().enumerate().skip(1) {
-            let what = match node.differs_from(first) {
+            let what = match self.differ(node, first)? {
                 Some(true) => "states",
                 None if replies.is_some_and(|replies| replies[0] != replies[number]) => "replies",
                 _ => continue,
@@ -287,6 +314,7 @@ impl<'a> Node<'a> {
         machine.restore_from(&mut &saved.bytes[..]).map_err(|error| {
             format!("{program:?} cannot restore a snapshot of {:?}: {error:#}", saved.by)
         })?;
+        machine.set_program_version(saved.agreed_version, Internal(()));
         Ok(Node { program, machine, saved })
     }
 
@@ -295,6 +323,7 @@ impl<'a> Node<'a> {
         let entry = match logged {
             Logged::Command(entry) => entry,
             Logged::Rise { old, new } => {
+                self.machine.set_program_version(*new, Internal(()));
                 self.machine.on_program_version(*old, *new);
                 return Ok(Value::Null);
             }
@@ -322,9 +351,10 @@ fn save<'a>(
     by: &'a Program,
     machine: &dyn StateMachine,
     covered: usize,
+    agreed_version: u32,
 ) -> Result<Saved<'a>, String> {
     let unsaved = |error| format!("{by:?} cannot save its state: {error:#}");
-    Ok(Saved { by, covered, bytes: machine.snapshot().map_err(unsaved)? })
+    Ok(Saved { by, covered, agreed_version, bytes: machine.snapshot().map_err(unsaved)? })
 }
 
 fn show(command: &[u8]) -> String {

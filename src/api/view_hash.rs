@@ -10,14 +10,29 @@ use crate::api::state_machine::StateView;
 
 /// Hashes the bytes of a view. Fails if the view fails, or if `should_stop` returns `true` before a write.
 pub(crate) fn hash_view(view: StateView, should_stop: impl Fn() -> bool) -> Result<u64, BoxError> {
-    let mut writer = HashWriter { hasher: XxHash64::with_seed(0), should_stop };
+    let mut writer = HashWriter::new(should_stop);
     view(&mut writer)?;
-    Ok(writer.hasher.finish())
+    Ok(writer.hash())
 }
 
-struct HashWriter<F> {
+pub(crate) struct HashWriter<F> {
     hasher: XxHash64,
     should_stop: F,
+}
+
+impl<F> HashWriter<F> {
+    pub(crate) fn new(should_stop: F) -> HashWriter<F> {
+        HashWriter { hasher: XxHash64::with_seed(0), should_stop }
+    }
+
+    pub(crate) fn hash(&self) -> u64 {
+        self.hasher.finish()
+    }
+
+    /// Returns the number of bytes that were written.
+    pub(crate) fn length(&self) -> u64 {
+        self.hasher.total_len()
+    }
 }
 
 impl<F: Fn() -> bool> io::Write for HashWriter<F> {

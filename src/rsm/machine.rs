@@ -300,6 +300,13 @@ impl MachineHost {
         }
     }
 
+    /// No code of the user runs, so this starts no batch.
+    pub(super) fn set_program_version(&mut self, version: u32) {
+        if let Some(machine) = &mut self.machine {
+            machine.set_program_version(version, Internal(()));
+        }
+    }
+
     pub(super) fn set_token_base(&mut self, base: u64) {
         self.token_base = base;
     }
@@ -332,9 +339,7 @@ impl MachineHost {
     }
 
     pub(super) fn on_program_version(&mut self, old: u32, new: u32, index: Index) {
-        if new > old {
-            self.notify(Callback::ProgramVersion, index, |it| it.on_program_version(old, new));
-        }
+        self.notify(Callback::ProgramVersion, index, |it| it.on_program_version(old, new));
     }
 
     pub(super) fn on_tick(&mut self, time_us: u64, index: Index) {

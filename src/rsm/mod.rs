@@ -174,6 +174,8 @@ pub(crate) struct ReplicatedState {
     pub(crate) held_outcomes: Vec<SessionOutcome>,
     /// The first skipped command that no snapshot covers.
     unsaved_skip: Option<Index>,
+    /// Whether the program version has risen after the last snapshot.
+    has_unsaved_rise: bool,
     /// The commands that an operator skips on all nodes (`kontiki skip`). They are no faults.
     pub(crate) operator_skips: Vec<(Index, Term)>,
     /// The index of the last snapshot, and the faults in it.
@@ -200,6 +202,7 @@ impl ReplicatedState {
             comparison: None,
             held_outcomes: Vec::new(),
             unsaved_skip: None,
+            has_unsaved_rise: false,
             operator_skips: Vec::new(),
             last_snapshot: Default::default(),
             limits,
@@ -235,7 +238,18 @@ impl ReplicatedState {
         self.state.advance(index, term);
         // The state machine must keep its initial state until the snapshot of the first entry exists.
         if index == Index(2) {
-            self.machine.on_program_version(0, self.state.program_version, index);
+            self.on_program_version(0);
+        }
+    }
+
+    /// Lets the state machine migrate its state if the version has risen at the current entry.
+    #[cold]
+    fn on_program_version(&mut self, old: u32) {
+        let new = self.state.program_version;
+        if new > old && self.machine.has_machine() {
+            self.machine.set_program_version(new);
+            self.machine.on_program_version(old, new, self.state.applied);
+            self.has_unsaved_rise = true;
         }
     }
 
@@ -316,10 +330,10 @@ impl ReplicatedState {
         self.advance(index, term);
         match entry {
             InternalEntry::Members(members) => {
-                let new = members.versions.program;
-                let old = std::mem::replace(&mut self.state.program_version, new);
+                let old =
+                    std::mem::replace(&mut self.state.program_version, members.versions.program);
                 if index > Index(1) {
-                    self.machine.on_program_version(old, new, index);
+                    self.on_program_version(old);
                 }
                 self.set_members(members);
                 if index == Index(1) && legacy::starts_without_old_formats(members) {
@@ -402,11 +416,13 @@ impl ReplicatedState {
     /// - The last snapshot marks this state as diverged, and would pass this on to a new member.
     ///
     /// A snapshot also follows a command that an operator skips, because a new member would apply it.
+    /// And it follows a rise of the program version, because the next version may lack this migration.
     fn needs_snapshot(&self) -> bool {
         let (saved_at, saved) = self.last_snapshot;
         let verdict =
             self.state.faults.diverged_at.filter(|index| Some(*index) != saved.diverged_at);
-        self.unsaved_skip.is_some_and(|index| self.machine.stored() >= index)
+        self.has_unsaved_rise
+            || self.unsaved_skip.is_some_and(|index| self.machine.stored() >= index)
             || verdict.is_some_and(|index| index <= saved_at)
             || saved.diverged_at.is_some() && self.state.faults.diverged_at.is_none()
             || self.operator_skips.iter().any(|(it, _)| saved_at < *it && *it <= self.state.applied)
@@ -420,6 +436,7 @@ impl ReplicatedState {
     /// Records that a snapshot of the current state has started, or was restored.
     pub fn on_snapshot(&mut self) {
         self.unsaved_skip = None;
+        self.has_unsaved_rise = false;
         self.last_snapshot = (self.state.applied, self.state.faults);
     }
 
@@ -452,6 +469,7 @@ impl ReplicatedState {
             .into());
         }
         self.machine.restore(state.applied, has_machine, machine_state)?;
+        self.machine.set_program_version(state.program_version);
         (self.state, self.comparison) = (state, None);
         self.on_snapshot();
         self.state.report_own_outcomes(&mut self.own, outcomes);

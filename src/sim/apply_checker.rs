@@ -605,6 +605,14 @@ impl StateMachine for RecordingStateMachine {
         self.machine.next_tick()
     }
 
+    fn set_program_version(&mut self, version: u32, token: Internal) {
+        self.machine.set_program_version(version, token);
+    }
+
+    fn may_have_storage(&self, token: Internal) -> bool {
+        self.machine.may_have_storage(token)
+    }
+
     fn on_program_version(&mut self, old: u32, new: u32) {
         self.machine.on_program_version(old, new);
     }

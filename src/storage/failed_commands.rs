@@ -21,6 +21,7 @@ use super::os_fs::{OsFiles, ReadOnlyDir};
 const FAILED: &str = "failed-";
 /// Prefix of the empty file that marks a skipped entry. Its index and its term follow.
 const SKIP: &str = "skip-";
+const COVERED: &str = "a snapshot already covers it";
 
 /// Makes a stopped node skip the command at this index, as if it had been answered with an error.
 ///
@@ -47,37 +48,58 @@ const SKIP: &str = "skip-";
 /// # Ok::<(), kontiki::Error>(())
 /// ```
 pub fn skip(dir: impl AsRef<Path>, index: u64) -> Result<(), Error> {
-    let (dir, index) = (dir.as_ref(), Index(index));
+    skip_command(dir.as_ref(), Index(index), true)
+}
+
+/// Like [`skip`], for a command that has ended or blocked the whole process, so that the node could not record
+/// its failure. Examples are an endless loop, a stack overflow, and a panic with `panic = "abort"`.
+///
+/// If any node has applied the command, a client may have its reply, and this call loses it.
+///
+/// # Errors
+///
+/// See `skip`. The node need not have failed at the entry.
+pub fn force_skip(dir: impl AsRef<Path>, index: u64) -> Result<(), Error> {
+    skip_command(dir.as_ref(), Index(index), false)
+}
+
+fn skip_command(dir: &Path, index: Index, needs_failure: bool) -> Result<(), Error> {
     // The lock would create files in a directory that belongs to no node.
     node_file::read(&ReadOnlyDir(dir.to_path_buf()), None)?;
     let files = OsFiles::new(dir)?;
     let saved = super::read_state(dir)?;
-    let refuse = |problem: &str| StorageError::Unusable {
-        file: files.describe(""),
-        problem: format!("cannot skip entry {index}, because {problem}"),
-        remedy: "`kontiki inspect` names the entry at which this node has failed, if any".into(),
+    let refuse = |problem: &str, remedy: String| {
+        Err(Error::from(StorageError::Unusable {
+            file: files.describe(""),
+            problem: format!("cannot skip entry {index}, because {problem}"),
+            remedy,
+        }))
     };
-    let entry = (index, command_term(&saved, index).map_err(refuse)?);
+    let keep = format!(
+        "a client may rely on a command that any node has applied. In that case, delete the files \
+         {SKIP}{index}-* of the other nodes before you start them"
+    );
+    let inspect = "`kontiki inspect` names the entry at which this node has failed, if any";
+    let entry = match command_term(&saved, index) {
+        Ok(term) => (index, term),
+        Err(COVERED) => return refuse(COVERED, format!("{keep}. {inspect}")),
+        Err(problem) => return refuse(problem, inspect.to_string()),
+    };
     let known = FailedCommands::read(&files, &saved)?;
     match known.failure {
         _ if known.skipped.contains(&entry) => {}
         Some((failed, _)) if failed == index => {}
-        // A client may have received the reply to this command.
         Some((failed, _)) if failed > index => {
-            return Err(refuse("this node has applied it, and has failed at a later entry").into());
+            return refuse("this node has applied it, and has failed at a later entry", keep);
         }
-        _ => {
-            return Err(StorageError::Unusable {
-                file: files.describe(""),
-                problem: format!("cannot skip entry {index}, because this node has not failed there"),
-                remedy: format!(
-                    "If it has applied the command, a client may rely on it: delete the files \
-                     {SKIP}{index}-* of the other nodes, and repair their hosts. If it is only behind, \
-                     start it with the others, and repeat this after it has failed"
-                ),
-            }
-            .into());
+        _ if needs_failure => {
+            let remedy = format!(
+                "{keep}. If this node is only behind, start it with the others, and repeat this after \
+                 it has failed. If the command ends or blocks each process, add --force"
+            );
+            return refuse("this node has not failed there", remedy);
         }
+        _ => {}
     }
     Ok(mark_skipped(&files, &[entry])?)
 }
@@ -169,7 +191,7 @@ fn create<F: FileSystem>(files: &F, name: &str, bytes: &[u8]) -> io::Result<()> 
 /// Returns the term of a command that the next start would apply, or why the entry is none.
 fn command_term(saved: &PersistedState, index: Index) -> Result<Term, &'static str> {
     if saved.snapshot.as_ref().is_some_and(|snapshot| index <= snapshot.id.index) {
-        return Err("a snapshot already covers it");
+        return Err(COVERED);
     }
     let LogEntry { term, payload } = saved.log.entry(index).ok_or("this log does not have it")?;
     if let Payload::Client(bytes) = payload

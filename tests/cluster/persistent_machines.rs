@@ -109,8 +109,8 @@ struct Lists {
 impl Lists {
     fn start(snapshot_every: u64) -> Lists {
         let lists = Lists::start_with(Control::default(), snapshot_every);
-        // Each node has created a snapshot of the initial state.
-        assert_eq!(lists.control.snapshots.swap(0, Ordering::SeqCst), 3);
+        // Each node has hashed its initial state, and has created a snapshot of it.
+        assert_eq!(lists.control.snapshots.swap(0, Ordering::SeqCst), 6);
         lists
     }
 
@@ -198,8 +198,8 @@ fn state_machines_that_store_their_state_need_no_snapshots() {
     assert_eq!(values(lists.cluster.node(added)), expected);
     assert_eq!(
         lists.snapshots(),
-        2,
-        "expected a snapshot of the new member's initial state, and one for this member"
+        3,
+        "expected a hash and a snapshot of the new member's initial state, and one for this member"
     );
 
     (0..4).for_each(|node_index| lists.cluster.drop_node(node_index));

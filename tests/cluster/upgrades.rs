@@ -132,10 +132,10 @@ fn the_old_version_runs_again_if_the_restore_of_the_new_one_fails_late() {
     let (sender, receiver) = mpsc::channel();
     let receiver = Arc::new(Mutex::new(receiver));
     (0..3).for_each(|node| cluster.drop_node(node));
-    for node in 0..3 {
+    for (node, config) in old_configs.iter().enumerate() {
         let receiver = Arc::clone(&receiver);
         let machine = move |_: &str| Unrestorable(Some(Arc::clone(&receiver)));
-        cluster.configs[node] = old_configs[node].clone().state_machine(machine);
+        cluster.configs[node] = config.clone().state_machine(machine);
         restart_with_version(&mut cluster, node, 2);
     }
     // The leader waits for nine seconds, and then starts the comparison.
@@ -147,7 +147,7 @@ fn the_old_version_runs_again_if_the_restore_of_the_new_one_fails_late() {
 
     (0..3).for_each(|node| cluster.drop_node(node));
     cluster.configs = old_configs;
-    (0..3).for_each(|node| _ = cluster.restart(node));
+    (0..3).for_each(|node| cluster.restart(node));
     cluster.commit_everywhere(0, json!(null));
 }
 

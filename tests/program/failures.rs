@@ -162,6 +162,9 @@ fn skip_refuses_a_command_that_the_node_has_applied_before_a_crash() {
     let index = cluster.commit_everywhere(0, 1.into());
     cluster.kill(0);
     assert_contains(&run("skip", &cluster.folder(0), Some(index), 1), "has not failed there");
+    // The directory looks the same if the command has aborted the process.
+    kontiki::force_skip(cluster.folder(0), index).expect("the operator decides");
+    assert_contains(&run("inspect", &cluster.folder(0), None, 0), "skips the command at entry");
 }
 
 #[test]

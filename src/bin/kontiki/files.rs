@@ -91,8 +91,12 @@ pub fn inspect(directories: &[PathBuf], is_detailed: bool) -> Outcome {
     }
 }
 
-pub fn skip(directory: &Path, index: u64) -> Outcome {
-    kontiki::skip(directory, index)?;
+pub fn skip(directory: &Path, index: u64, is_forced: bool) -> Outcome {
+    if is_forced {
+        kontiki::force_skip(directory, index)?;
+    } else {
+        kontiki::skip(directory, index)?;
+    }
     print(format!("{}: the node skips the command at entry {index}", directory.display()))?;
     print("Do the same for each other node, or their states will differ. Then start the nodes")
 }

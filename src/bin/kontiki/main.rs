@@ -273,7 +273,13 @@ enum Command {
         all: bool,
     },
     /// Make a stopped node skip a command at which all nodes fail. Run it for each node
-    Skip { directory: PathBuf, index: u64 },
+    Skip {
+        directory: PathBuf,
+        index: u64,
+        /// The command ends or blocks the process, so the node has not recorded its failure
+        #[arg(long)]
+        force: bool,
+    },
     /// Copy the directory of a node with its whole log, also if the cluster has no majority
     Export {
         from: PathBuf,
@@ -382,7 +388,7 @@ fn run(Arguments { flags, timeout, command }: Arguments, matches: &ArgMatches) -
             files::restore(&Config::load(file()?)?, &backup, &name, without_state)
         }
         Command::Inspect { directories, all } => files::inspect(&directories, all),
-        Command::Skip { directory, index } => files::skip(&directory, index),
+        Command::Skip { directory, index, force } => files::skip(&directory, index, force),
         Command::Export { from, to, without_state } => files::export(&from, &to, without_state),
         Command::Migrate { directory } => print(kontiki::migrate(directory)?),
         Command::Keygen { file: path } => setup::keygen(&path),

@@ -68,6 +68,10 @@ impl Shared {
 }
 
 impl Restorable for Shared {
+    fn may_have_storage(&self, _: crate::client::extension::Internal) -> bool {
+        false
+    }
+
     fn save_snapshot(&self) -> Result<Vec<u8>, BoxError> {
         let mut snapshot = Vec::new();
         self.state_view()?(&mut snapshot)?;

@@ -188,7 +188,27 @@ fn a_new_field_of_the_state_is_filled_when_the_version_rises() {
         |it, command: Old, _| it.total += command.amount()
     );
     assert_eq!(check::<Till, Right>(&[pay()]), Ok(()));
-    assert_fails(check::<Till, Wrong>(&[pay()]), "have different states after the restart");
+    assert_fails(check::<Till, Wrong>(&[pay()]), "the state has no field `fees`");
+}
+
+#[test]
+fn a_version_may_change_its_digest_but_its_migration_must_succeed() {
+    state!(
+        Hashing { total: u64 },
+        |it, command: Old, _| it.total += command.amount(),
+        fn digest(&self) -> Option<u64> {
+            Some(self.total)
+        }
+    );
+    state!(
+        Failing { total: u64 },
+        |it, command: Old, _| it.total += command.amount(),
+        fn on_program_version(&mut self, _: u32, _: u32) {
+            panic!("a wrong migration");
+        }
+    );
+    assert_eq!(check::<Till, Hashing>(&[pay()]), Ok(()));
+    assert_fails(check::<Till, Failing>(&[pay()]), "the rise to version 2: a wrong migration");
 }
 
 #[test]
@@ -208,7 +228,10 @@ fn a_renamed_field_keeps_its_stored_name() {
         |it, command: Old, _| it.sum += command.amount()
     );
     assert_eq!(check::<Till, Right>(&[pay()]), Ok(()));
-    assert_fails(check::<Till, Wrong>(&[pay()]), "have different states after the restart");
+    assert_fails(
+        check::<Till, Wrong>(&[pay()]),
+        "version 1 cannot restore a snapshot of version 2",
+    );
 }
 
 #[test]

@@ -39,10 +39,7 @@ impl<'a> Restored<'a> {
     /// Returns the name of an unknown field that is not empty. `is_same` returns whether other
     /// bytes restore the same state.
     pub(super) fn lost_field(&self, is_same: impl Fn(&[u8]) -> bool) -> Option<&'a str> {
-        let names = self.surplus(|field| {
-            let may_be_dropped = !self.is_ignored_complete || self.ignored.contains(field.name);
-            may_be_dropped.then(|| hash(0, field.name))
-        })?;
+        let names = self.surplus(|it| self.may_be_dropped(it).then(|| hash(0, it.name)))?;
         let is_suspect = |name: &str| names.contains_key(&hash(0, name));
         if let Some(name) = self.ignored.iter().find(|name| is_suspect(name)) {
             return Some(name);
@@ -61,27 +58,31 @@ impl<'a> Restored<'a> {
         lost.map(|(field, _)| field.name)
     }
 
-    /// Returns the name of a dropped field if the state has more data than the snapshot. The field may have
-    /// been renamed, and a default has then replaced its zero.
+    /// Returns the name of a dropped empty field whose object has gained data. The field may have been
+    /// renamed, and a default has then replaced its zero.
     pub(super) fn replaced_field(&self) -> Option<&'a str> {
-        let name = self.ignored.first()?;
-        let count = |bytes: &[u8]| {
-            let mut count = 0_u64;
-            visit_fields(bytes, &mut |_, _| count += 1).map(|()| count)
-        };
-        (count(self.written)? > count(self.snapshot)?).then_some(name)
+        let names = surplus([self.snapshot, self.written], |field| {
+            (field.is_empty && self.may_be_dropped(field)).then(|| hash(0, field.name))
+        })?;
+        let mut dropped = BTreeMap::new();
+        visit_fields(self.snapshot, &mut |field, _| {
+            if field.is_empty && names.contains_key(&hash(0, field.name)) {
+                dropped.entry(field.object).or_insert(field.name);
+            }
+        })?;
+        let gained = surplus([self.written, self.snapshot], |field| {
+            (!field.is_empty && dropped.contains_key(&field.object)).then_some(field.object)
+        })?;
+        dropped.into_iter().find(|(object, _)| gained.contains_key(object)).map(|(_, name)| name)
     }
 
-    /// Counts the fields by a key. Returns the keys of which the snapshot has more, if there are any.
+    fn may_be_dropped(&self, field: &Field<'_>) -> bool {
+        !self.is_ignored_complete || self.ignored.contains(field.name)
+    }
+
+    /// Like `surplus`, for the fields of the snapshot that are not empty.
     fn surplus(&self, key: impl Fn(&Field<'_>) -> Option<u64>) -> Option<HashMap<u64, i64>> {
-        let mut counts = HashMap::new();
-        for (bytes, count) in [(self.snapshot, 1), (self.written, -1)] {
-            visit_fields(bytes, &mut |field, _| {
-                key(&field).into_iter().for_each(|key| *counts.entry(key).or_default() += count);
-            })?;
-        }
-        counts.retain(|_, count| *count > 0);
-        (!counts.is_empty()).then_some(counts)
+        surplus([self.snapshot, self.written], |field| key(field).filter(|_| !field.is_empty))
     }
 
     /// Returns the fields to test, the outermost first. Each comes with the suspect that contains it.
@@ -93,7 +94,7 @@ impl<'a> Restored<'a> {
         let mut places = self.surplus(|field| is_suspect(field.name).then_some(field.place))?;
         let mut suspects = BTreeMap::<_, Vec<_>>::new();
         visit_fields(self.snapshot, &mut |field, path| {
-            if places.remove(&field.place).is_some() {
+            if !field.is_empty && places.remove(&field.place).is_some() {
                 let mut outer = path.iter().copied().filter(|name| is_suspect(name));
                 let fields = suspects.entry((outer.clone().count(), field.name)).or_default();
                 fields.push((field, outer.next_back()));
@@ -105,6 +106,21 @@ impl<'a> Restored<'a> {
         })?;
         Some(suspects.into_values().flatten().collect())
     }
+}
+
+/// Counts the fields of two states by a key. Returns the keys of which the first has more, if there are any.
+fn surplus(
+    states: [&[u8]; 2],
+    key: impl Fn(&Field<'_>) -> Option<u64>,
+) -> Option<HashMap<u64, i64>> {
+    let mut counts = HashMap::new();
+    for (bytes, count) in states.into_iter().zip([1, -1]) {
+        visit_fields(bytes, &mut |field, _| {
+            key(&field).into_iter().for_each(|key| *counts.entry(key).or_default() += count);
+        })?;
+    }
+    counts.retain(|_, count| *count > 0);
+    (!counts.is_empty()).then_some(counts)
 }
 
 fn hash(seed: u64, text: &str) -> u64 {
@@ -146,6 +162,9 @@ struct Field<'a> {
     name: &'a str,
     /// A hash of the names that lead to the field, and of the tags of their enums.
     place: u64,
+    /// The place of its object.
+    object: u64,
+    is_empty: bool,
     /// The first name in the same object.
     first_name: Option<&'a str>,
     /// The number of fields in this object, in MessagePack.
@@ -155,7 +174,7 @@ struct Field<'a> {
 /// Receives a field, and the names of the fields that contain it.
 type Visit<'v, 'a> = &'v mut dyn FnMut(Field<'a>, &[&'a str]);
 
-/// Visits each field that is not empty. Returns `None` if only a specific type can decode the bytes.
+/// Visits each field. Returns `None` if only a specific type can decode the bytes.
 fn visit_fields<'a>(bytes: &'a [u8], visit: Visit<'_, 'a>) -> Option<()> {
     let walk = Walk { visit, path: &mut Vec::new(), place: 0 };
     let found = match bytes {
@@ -266,9 +285,11 @@ impl<'a> Visitor<'a> for Walk<'_, 'a> {
             let first_name = *first_name.get_or_insert(Some(name));
             // The format does not distinguish a struct from a map, whose keys are data.
             is_empty = false;
-            if value != Found::Empty {
-                (self.visit)(Field { name, place, first_name, object_len }, self.path);
-            }
+            let (object, is_empty) = (self.place, value == Found::Empty);
+            (self.visit)(
+                Field { name, place, object, is_empty, first_name, object_len },
+                self.path,
+            );
         }
         Ok(Found::empty_if(is_empty))
     }

@@ -406,6 +406,16 @@ mod tests {
             100
         }
         assert_eq!(lost::<Tickets>(r#"{"left":0}"#).unwrap(), "left");
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        enum Tagged {
+            Concert {
+                #[serde(flatten)]
+                tickets: Tickets,
+            },
+        }
+        assert_eq!(lost::<Tagged>(r#"{"type":"Concert","left":0}"#).unwrap(), "left");
+        assert_eq!(lost::<Tagged>(r#"{"type":"Concert","unsold":5,"fees":0}"#), None);
         assert_eq!(lost::<Tickets>("{}"), None);
         assert_eq!(lost::<Tickets>(r#"{"unsold":5,"fees":0}"#), None);
     }
