@@ -165,7 +165,9 @@ pub(super) fn check_sessions_end(world: &mut SimWorld) -> StepResult {
     let with_sessions = |world: &SimWorld| {
         world.servers.iter().find(|(_, it)| it.server.session_count() > 0).map(|(node, _)| *node)
     };
-    world.run_until_true(world.now + MAX_SILENT_US, |world| with_sessions(world).is_none())?;
+    // A datagram of a distant client may still be on its way.
+    let deadline = world.now + MAX_DISTANCE_US + MAX_SILENT_US;
+    world.run_until_true(deadline, |world| with_sessions(world).is_none())?;
     let Some(node) = with_sessions(world) else { return Ok(()) };
     let what = "its server keeps the session of a client that has ended".to_string();
     world.verify(Some(node), broken(&NOTHING_REMAINS, what))
