@@ -416,7 +416,7 @@ impl ReplicatedState {
     /// - The last snapshot marks this state as diverged, and would pass this on to a new member.
     ///
     /// A snapshot also follows a command that an operator skips, because a new member would apply it.
-    /// And it follows a rise of the program version, because the next version may lack this migration.
+    /// A rise of the program version needs one too, because the next version may lack its migration.
     fn needs_snapshot(&self) -> bool {
         let (saved_at, saved) = self.last_snapshot;
         let verdict =

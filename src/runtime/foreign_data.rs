@@ -30,7 +30,7 @@ use crate::types::log_entry::Payload;
 use crate::types::operation;
 use crate::types::snapshot::Snapshot;
 
-/// The first such state stays, and each later one replaces the one before it.
+/// The first copy stays in `FIRST`. Each later copy replaces the one in `NEWEST`.
 const FIRST: &str = "obsolete-data";
 const NEWEST: &str = "obsolete-data-newest";
 const UNFINISHED: &str = "obsolete-data.new";
