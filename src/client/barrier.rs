@@ -103,23 +103,21 @@ impl Barriers {
 mod tests {
     use std::sync::Arc;
 
-    use futures_channel::oneshot;
-
-    use crate::client::Pending;
     use crate::client::ledger::{Caller, Ledger, Tracking};
+    use crate::client::{Pending, slot};
     use crate::threads::callback_guard::Process;
 
     use super::*;
 
     fn command(barriers: &mut Barriers, tracking: Tracking) -> Responder {
-        let mut responder = Responder::acquire(&Arc::default(), 0, oneshot::channel().0).unwrap();
+        let mut responder = Responder::acquire(&Arc::default(), 0, slot::channel().0).unwrap();
         responder.command = Some(Caller::new(&Ledger::new("node")).new_command(tracking).open());
         barriers.on_request(&mut responder);
         responder
     }
 
     fn barrier(barriers: &mut Barriers, timeout_us: Option<u64>) -> Pending {
-        let (sender, receiver) = oneshot::channel();
+        let (sender, receiver) = slot::channel();
         barriers.add(Responder::acquire(&Arc::default(), 0, sender).unwrap(), timeout_us, Time(0));
         Pending::new(receiver, Process::current(), None)
     }

@@ -9,14 +9,13 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use futures_channel::oneshot;
-
 use crate::api::error::RequestError;
 use crate::api::reply::{RawReply, Reply, RequestResult};
 use crate::threads::callback_guard::{self, Process};
 use crate::threads::spin_wait::SpinWait;
 
 use super::ledger::{Caller, TrackedResult};
+use super::slot;
 
 /// Maximum time for which a thread checks for its answer before it sleeps. Commits on a single
 /// machine usually take less. Commits that need a network or a disk usually take more.
@@ -67,7 +66,7 @@ pub struct Pending {
 }
 
 enum PendingState {
-    Waiting(oneshot::Receiver<TrackedResult>),
+    Waiting(slot::Receiver),
     Answered(TrackedResult),
 }
 
@@ -75,7 +74,7 @@ impl Pending {
     /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
     /// sender is dropped, the result is `Unknown`.
     pub(crate) fn new(
-        receiver: oneshot::Receiver<TrackedResult>,
+        receiver: slot::Receiver,
         process: Process,
         writer: Option<Arc<Caller>>,
     ) -> Pending {
@@ -374,8 +373,8 @@ mod tests {
         RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
     }
 
-    fn pending() -> (oneshot::Sender<TrackedResult>, Pending) {
-        let (sender, receiver) = oneshot::channel();
+    fn pending() -> (slot::Sender, Pending) {
+        let (sender, receiver) = slot::channel();
         (sender, Pending::new(receiver, Process::current(), None))
     }
 
@@ -495,7 +494,7 @@ mod tests {
 
     #[test]
     fn a_thread_reuses_its_waker() {
-        let (requests, node) = crossbeam_channel::unbounded::<oneshot::Sender<TrackedResult>>();
+        let (requests, node) = crossbeam_channel::unbounded::<slot::Sender>();
         let node = thread::spawn(move || {
             for (n, sender) in node.iter().enumerate() {
                 let _ = sender.send(Ok(raw_reply(n as u64)).into());
@@ -528,7 +527,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "after it had returned its answer")]
     fn waiting_for_an_answer_that_was_already_returned_panics() {
-        let (sender, receiver) = oneshot::channel();
+        let (sender, receiver) = slot::channel();
         sender.send(Ok(RawReply::new(1, 1, None)).into()).unwrap();
         let pending = Pending::new(receiver, Process::current(), None);
         let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };

@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `handle` | sends the requests of a client, orders its reads, and ends it |
 //! | `queue` | the limits, the inputs of the thread, and its waker |
+//! | `slot` | the memory for an answer |
 //! | `future` | the answer to a request, and the blocking wait |
 //! | `barrier` | the request that waits for the earlier commands |
 //! | `ledger` | the pending commands, and the failures that nobody has read |
@@ -26,6 +27,7 @@ mod handle;
 pub(crate) mod ledger;
 pub(crate) mod process;
 pub(crate) mod queue;
+pub(crate) mod slot;
 
 pub use self::future::{Pending, PendingReply, block_on};
 pub use self::handle::{END_LIMIT, Handle};

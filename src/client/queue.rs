@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
-use futures_channel::oneshot;
 use mio::Waker;
 
 use crate::api::error::RequestError;
@@ -18,6 +17,7 @@ use crate::types::ids::Time;
 
 use super::future::Pending;
 use super::ledger::{NewCommand, OpenCommand, TrackedResult};
+use super::slot;
 
 /// Maximum number of pending requests of a node or a remote client.
 const MAX_PENDING_REQUESTS: usize = 65_536;
@@ -58,7 +58,7 @@ impl<T> InputQueue<T> {
         if self.is_asleep.load(Ordering::SeqCst) && !self.process.is_current() {
             return Err(RequestError::Forked);
         }
-        let (sender, receiver) = oneshot::channel();
+        let (sender, receiver) = slot::channel_in(self.process);
         let responder = Responder::acquire(limiter, bytes, sender);
         // The request is counted before this check, so a thread that ends can wait for it.
         let mut responder = refusal().map_or(responder, Err)?;
@@ -133,7 +133,7 @@ impl RequestLimiter {
 /// which happens before the answer is sent.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    sender: Option<oneshot::Sender<TrackedResult>>,
+    sender: Option<slot::Sender>,
     /// The kind of the request, for the metrics.
     pub(crate) label: Option<RequestLabel>,
     /// When the node's thread received the request.
@@ -150,7 +150,7 @@ impl Responder {
     pub(crate) fn acquire(
         limiter: &Arc<RequestLimiter>,
         bytes: usize,
-        sender: oneshot::Sender<TrackedResult>,
+        sender: slot::Sender,
     ) -> Result<Responder, RequestError> {
         let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
@@ -180,7 +180,7 @@ impl Responder {
 
     /// Returns whether the client has dropped its `Pending`.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.sender.as_ref().is_none_or(oneshot::Sender::is_canceled)
+        self.sender.as_ref().is_none_or(slot::Sender::is_canceled)
     }
 
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
@@ -210,7 +210,9 @@ impl Drop for Responder {
             let _ =
                 catch_unwind(AssertUnwindSafe(|| command.end(Err(RequestError::Unknown), send)));
         }
-        drop_without_panic(self.sender.take());
+        if self.sender.is_some() {
+            drop_without_panic(self.sender.take());
+        }
         self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
     }
 }
@@ -225,7 +227,7 @@ mod tests {
     use super::*;
 
     fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
-        let (sender, _) = oneshot::channel();
+        let (sender, _) = slot::channel();
         Responder::acquire(limiter, bytes, sender).map_err(|error| match error {
             RequestError::Busy { limit } => limit,
             other => panic!("{other}"),
@@ -245,7 +247,7 @@ mod tests {
     #[test]
     fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
         let client = Arc::new(Client(Arc::default(), Mutex::default()));
-        let (sender, mut receiver) = oneshot::channel();
+        let (sender, mut receiver) = slot::channel();
         let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
         let waker = Arc::clone(&client).into();
         assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());
