@@ -204,7 +204,7 @@ impl Drop for Ledger {
 }
 
 impl Caller {
-    pub(super) fn new(ledger: &Arc<Ledger>) -> Arc<Caller> {
+    pub(crate) fn new(ledger: &Arc<Ledger>) -> Arc<Caller> {
         let must_wait = ledger.must_wait.load(Ordering::Relaxed).into();
         Arc::new(Caller { ledger: Arc::clone(ledger), pending: AtomicUsize::new(0), must_wait })
     }
@@ -223,7 +223,7 @@ impl Caller {
         self.ledger.must_wait.store(must_wait, Ordering::Relaxed);
     }
 
-    pub(super) fn new_command(self: &Arc<Self>, tracking: Tracking) -> NewCommand<'_> {
+    pub(crate) fn new_command(self: &Arc<Self>, tracking: Tracking) -> NewCommand<'_> {
         NewCommand(self, tracking)
     }
 

@@ -9,7 +9,8 @@
 //! | module | topic |
 //! |---|---|
 //! | `handle` | sends the requests of a client, orders its reads, and ends it |
-//! | `queue` | the limits, the inputs of the thread, and its waker |
+//! | `queue` | the limits, and the inputs of the thread |
+//! | `doorbell` | wakes the thread, and holds the commands of a burst |
 //! | `slot` | the memory for an answer |
 //! | `future` | the answer to a request, and the blocking wait |
 //! | `barrier` | the request that waits for the earlier commands |
@@ -21,6 +22,7 @@
 //! this module and the public API. It can change in any release.
 
 pub(crate) mod barrier;
+pub(crate) mod doorbell;
 pub(crate) mod extension;
 mod future;
 mod handle;

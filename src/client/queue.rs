@@ -4,7 +4,7 @@
 use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
 use mio::Waker;
@@ -15,6 +15,7 @@ use crate::api::reply::RequestResult;
 use crate::threads::callback_guard::{Process, drop_without_panic};
 use crate::types::ids::Time;
 
+use super::doorbell::Doorbell;
 use super::future::Pending;
 use super::ledger::{NewCommand, OpenCommand, TrackedResult};
 use super::slot;
@@ -30,9 +31,7 @@ const CROWDED_EIGHTHS: usize = 5;
 
 pub(crate) struct InputQueue<T> {
     sender: Sender<T>,
-    waker: Waker,
-    /// Whether the thread sleeps or is about to sleep, so that new inputs must wake it.
-    is_asleep: AtomicBool,
+    pub(crate) doorbell: Arc<Doorbell>,
     /// The process that contains the thread.
     pub(crate) process: Process,
 }
@@ -40,8 +39,8 @@ pub(crate) struct InputQueue<T> {
 impl<T> InputQueue<T> {
     pub(crate) fn new(waker: Waker) -> (InputQueue<T>, Receiver<T>) {
         let (sender, receiver) = crossbeam_channel::unbounded();
-        let (is_asleep, process) = (AtomicBool::new(false), Process::current());
-        (InputQueue { sender, waker, is_asleep, process }, receiver)
+        let (doorbell, process) = (Arc::new(Doorbell::new(waker)), Process::current());
+        (InputQueue { sender, doorbell, process }, receiver)
     }
 
     /// Counts a request and queues it, unless there is no room or a `refusal`.
@@ -53,42 +52,48 @@ impl<T> InputQueue<T> {
         refusal: impl Fn() -> Option<RequestError>,
         input: impl FnOnce(Responder) -> T,
     ) -> Result<Pending, RequestError> {
-        // Waking the thread takes a system call anyway, so one more does not matter. If the thread was
-        // awake at the time of the fork, the `Pending` detects the fork.
-        if self.is_asleep.load(Ordering::SeqCst) && !self.process.is_current() {
+        // Waking the thread takes a system call anyway, so one more does not matter. In all other cases,
+        // the `Pending` detects the fork.
+        if self.doorbell.would_wake() && !self.process.is_current() {
             return Err(RequestError::Forked);
         }
-        let (sender, receiver) = slot::channel_in(self.process);
+        let (sender, receiver) = slot::channel_in(self.process, &self.doorbell);
         let responder = Responder::acquire(limiter, bytes, sender);
         // The request is counted before this check, so a thread that ends can wait for it.
         let mut responder = refusal().map_or(responder, Err)?;
         let writer = command.as_ref().filter(|_| limiter.is_crowded());
         let writer = writer.and_then(NewCommand::writer);
         responder.command = command.map(NewCommand::open);
-        self.send(input(responder));
+        let is_command = responder.command.is_some();
+        let _ = self.sender.send(input(responder));
+        if is_command {
+            self.doorbell.on_command(bytes)
+        } else {
+            self.doorbell.flush()
+        }
         Ok(Pending::new(receiver, self.process, writer))
     }
 
     /// Queues an input, and wakes the thread if it sleeps. Drops the input if there is no receiver.
     pub(crate) fn send(&self, input: T) {
         let _ = self.sender.send(input);
-        // Reading the flag is much cheaper than swapping it. The queue is sequentially consistent,
-        // so either this thread sees the flag, or `may_sleep` sees the input.
-        if self.is_asleep.load(Ordering::SeqCst) && self.is_asleep.swap(false, Ordering::SeqCst) {
-            // If this fails, the thread wakes up at its next deadline.
-            let _ = self.waker.wake();
-        }
+        self.doorbell.ring();
+    }
+
+    /// Returns whether there are inputs other than held commands.
+    pub(crate) fn has_inputs(&self) -> bool {
+        !self.doorbell.is_quiet() && !self.sender.is_empty() || self.doorbell.is_flushing()
     }
 
     /// Called by the thread before it sleeps. Returns `false` if there are inputs.
     pub(crate) fn may_sleep(&self) -> bool {
-        self.is_asleep.store(true, Ordering::SeqCst);
-        self.sender.is_empty()
+        self.doorbell.set_asleep(true);
+        !self.has_inputs()
     }
 
     /// Called by the thread when it wakes up.
     pub(crate) fn on_wake(&self) {
-        self.is_asleep.store(false, Ordering::SeqCst);
+        self.doorbell.set_asleep(false);
     }
 }
 

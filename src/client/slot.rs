@@ -7,13 +7,14 @@
 use std::cell::RefCell;
 use std::mem;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::threads::callback_guard::Process;
 
+use super::doorbell::Doorbell;
 use super::ledger::TrackedResult;
 
 /// Maximum number of slots in a page.
@@ -28,6 +29,8 @@ thread_local! {
 struct Page {
     states: Box<[Mutex<State>]>,
     process: Process,
+    /// It is weak, because it contains a file descriptor.
+    doorbell: Weak<Doorbell>,
 }
 
 #[derive(Debug)]
@@ -57,16 +60,18 @@ pub(crate) struct Sender(Option<Slot>);
 #[derive(Debug)]
 pub(crate) struct Receiver(Option<Slot>);
 
-/// Returns both sides of a new slot in this process.
+/// Returns both sides of a new slot, for the thread in this process that has this doorbell.
 #[inline]
-pub(crate) fn channel_in(process: Process) -> (Sender, Receiver) {
+pub(crate) fn channel_in(process: Process, doorbell: &Arc<Doorbell>) -> (Sender, Receiver) {
+    let first = |len| Slot::first(len, process, Arc::downgrade(doorbell));
     let take_next = |next: &RefCell<Option<Slot>>| {
         let mut next = next.borrow_mut();
         let slot = match &mut *next {
-            Some(slot) if slot.is_free_in(process) => slot,
+            Some(slot) if slot.is_free_for(doorbell) => slot,
             next => {
+                // A thread that changes between nodes uses few slots of each page.
                 let len = next.as_ref().map_or(1, |slot| 2 * slot.position);
-                next.insert(Slot::first(len.clamp(1, MAX_PAGE_LEN), process))
+                next.insert(first(len.clamp(1, MAX_PAGE_LEN)))
             }
         };
         let taken = slot.clone();
@@ -74,25 +79,28 @@ pub(crate) fn channel_in(process: Process) -> (Sender, Receiver) {
         taken
     };
     // A thread that is ending has no page.
-    let slot = NEXT.try_with(take_next).unwrap_or_else(|_| Slot::first(1, process));
+    let slot = NEXT.try_with(take_next).unwrap_or_else(|_| first(1));
     (Sender(Some(slot.clone())), Receiver(Some(slot)))
 }
 
 #[cfg(test)]
 pub(crate) fn channel() -> (Sender, Receiver) {
-    channel_in(Process::current())
+    let slot = Slot::first(1, Process::current(), Weak::new());
+    (Sender(Some(slot.clone())), Receiver(Some(slot)))
 }
 
 impl Slot {
     /// Returns the first slot of a new page.
     #[cold]
-    fn first(len: usize, process: Process) -> Slot {
+    fn first(len: usize, process: Process, doorbell: Weak<Doorbell>) -> Slot {
         let states = (0..len).map(|_| Mutex::new(State::Empty)).collect();
-        Slot { page: Arc::new(Page { states, process }), position: 0 }
+        Slot { page: Arc::new(Page { states, process, doorbell }), position: 0 }
     }
 
-    fn is_free_in(&self, process: Process) -> bool {
-        self.position < self.page.states.len() && self.page.process == process
+    #[inline]
+    fn is_free_for(&self, doorbell: &Arc<Doorbell>) -> bool {
+        self.position < self.page.states.len()
+            && self.page.doorbell.as_ptr() == Arc::as_ptr(doorbell)
     }
 
     /// Returns `None` in a forked process if the lock belongs to a thread of its parent.
@@ -167,6 +175,7 @@ impl Receiver {
         // Dropping a waker runs code of the user.
         drop(state);
         drop(replaced);
+        slot.page.doorbell.upgrade().inspect(|doorbell| doorbell.on_wait());
         Ok(None)
     }
 }

@@ -45,7 +45,7 @@ use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
 use crate::types::snapshot::Snapshot;
 
 use super::apply_thread::{ApplyThread, ThreadEnded};
-use super::batching::BatchGatherer;
+use super::batching::{BatchGatherer, Cork};
 use super::disk_thread::{DiskThread, SnapshotTask};
 use super::forwarded_check::ForwardedCheck;
 use super::logging::{self, EventLogger};
@@ -236,12 +236,14 @@ impl<'a> EventLoop<'a> {
     /// Runs the node until it is stopped, fails or has an obsolete log.
     pub(super) fn run(&mut self, poll: &mut Poll) -> StopReason {
         let mut events = Events::with_capacity(16);
-        let mut gatherer = BatchGatherer::default();
+        let (mut gatherer, mut cork) = (BatchGatherer::default(), Cork::default());
+        let doorbell = &*self.mailbox.queue.doorbell;
+        doorbell.set_corked(false);
         loop {
             self.engine.set_trace_level(self.logger.trace_level());
             let waits_end_at = self.token_waits.deadline(self.publisher.token());
             let deadline = self.engine.deadline().min(waits_end_at).min(self.barriers.deadline());
-            if let Err(error) = self.wait(poll, &mut events, deadline) {
+            if let Err(error) = self.wait(poll, &mut events, deadline.min(cork.deadline())) {
                 return StopReason::Failed(format!("cannot wait for datagrams: {error}"));
             }
             self.socket_ready |= std::mem::take(&mut self.retry_receive);
@@ -253,7 +255,14 @@ impl<'a> EventLoop<'a> {
             self.take_datagrams(now);
             self.take_socket_errors(now);
             self.gate.start_server(&self.socket);
-            if let Err(reason) = gatherer.gather(|| self.take_inputs(now), try_yield) {
+            let (flushes, mut sent) = (cork.flushes(doorbell, now), 0);
+            let take_requests = || {
+                let requests = if flushes { self.take_inputs(now)? } else { 0 };
+                sent += requests;
+                Ok(requests)
+            };
+            let taken = gatherer.gather(take_requests, try_yield);
+            if let Err(reason) = taken.and_then(|()| self.hold_commands(!flushes, now)) {
                 return reason;
             }
             let now = self.now();
@@ -276,6 +285,7 @@ impl<'a> EventLoop<'a> {
             if let Some(failure) = self.engine.failure() {
                 return StopReason::Failed(failure);
             }
+            cork.update(doorbell, sent.max(self.output.results.len()), now);
             // If the node stops, `shut_down` sends these replies.
             let unwanted =
                 reply_to_clients(&mut self.output, &mut self.barriers, &self.mailbox.recorder, now);
@@ -288,6 +298,12 @@ impl<'a> EventLoop<'a> {
                 return ended.into();
             }
         }
+    }
+
+    /// Takes the inputs of an iteration that sends no new commands.
+    fn hold_commands(&mut self, holds: bool, now: Time) -> Result<(), StopReason> {
+        self.engine.hold_commands(holds);
+        if holds { self.take_inputs(now).map(drop) } else { Ok(()) }
     }
 
     /// Gives the waiting backups their snapshot, when it exists.
@@ -339,7 +355,7 @@ impl<'a> EventLoop<'a> {
     }
 
     fn has_work(&self, deadline: Time) -> bool {
-        self.socket_ready || !self.mailbox.inputs().is_empty() || self.now() >= deadline
+        self.socket_ready || self.mailbox.queue.has_inputs() || self.now() >= deadline
     }
 
     /// Sleeps until there is work. Checks for new datagrams even if there already is.
@@ -475,9 +491,11 @@ impl<'a> EventLoop<'a> {
                 Ok(NodeInput::MachinePanicked(reason)) => return Err(StopReason::Failed(reason)),
                 // Inputs from before the last restart are ignored.
                 Ok(NodeInput::Start(_) | NodeInput::Stop(_) | NodeInput::OfRun(..)) => {}
-                Err(_) => break,
+                Err(_) => return Ok(requests),
             }
         }
+        // The rest of the queue must not wait for the cork.
+        self.mailbox.queue.doorbell.flush();
         Ok(requests)
     }
 
