@@ -138,7 +138,9 @@ impl RequestLimiter {
 /// which happens before the answer is sent.
 #[derive(Debug)]
 pub(crate) struct Responder {
-    sender: Option<slot::Sender>,
+    /// The parts of the sender, until it is used.
+    page: Option<Arc<slot::Page>>,
+    position: u8,
     /// The kind of the request, for the metrics.
     pub(crate) label: Option<RequestLabel>,
     /// When the node's thread received the request.
@@ -161,8 +163,10 @@ impl Responder {
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
         let pending = limiter.0.fetch_add(RequestLimiter::weight(size), Ordering::SeqCst);
         let (requests, pending_bytes) = RequestLimiter::decode(pending);
+        let (page, position) = sender.into_parts();
         let responder = Responder {
-            sender: Some(sender),
+            page: Some(page),
+            position,
             label: None,
             received_at: Time(0),
             command: None,
@@ -185,13 +189,18 @@ impl Responder {
 
     /// Returns whether the client has dropped its `Pending`.
     pub(crate) fn is_abandoned(&self) -> bool {
-        self.sender.as_ref().is_none_or(slot::Sender::is_canceled)
+        self.page.as_ref().is_none_or(|page| page.is_canceled(self.position))
+    }
+
+    #[inline]
+    fn take_sender(&mut self) -> Option<slot::Sender> {
+        Some(slot::Sender::from_parts(self.page.take()?, self.position))
     }
 
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
     #[inline]
     pub(crate) fn answer(mut self, answer: RequestResult) -> Result<(), RequestResult> {
-        let Some(sender) = self.sender.take() else { return Ok(()) };
+        let Some(sender) = self.take_sender() else { return Ok(()) };
         let command = self.command.take();
         // A client at the limit may send its next request as soon as it has the answer.
         drop(self);
@@ -211,12 +220,12 @@ impl Drop for Responder {
     fn drop(&mut self) {
         // Only a panic of the node drops a write without an answer.
         if let Some(command) = self.command.take() {
-            let send = |answer| self.sender.take().map(|sender| sender.send(answer));
+            let send = |answer| self.take_sender().map(|sender| sender.send(answer));
             let _ =
                 catch_unwind(AssertUnwindSafe(|| command.end(Err(RequestError::Unknown), send)));
         }
-        if self.sender.is_some() {
-            drop_without_panic(self.sender.take());
+        if let Some(sender) = self.take_sender() {
+            drop_without_panic(sender);
         }
         self.limiter.0.fetch_sub(RequestLimiter::weight(self.bytes), Ordering::SeqCst);
     }

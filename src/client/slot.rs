@@ -18,7 +18,7 @@ use super::doorbell::Doorbell;
 use super::ledger::TrackedResult;
 
 /// Maximum number of slots in a page.
-const MAX_PAGE_LEN: usize = 32;
+const MAX_PAGE_LEN: u8 = 32;
 
 thread_local! {
     /// The first free slot in the newest page of this thread.
@@ -26,7 +26,7 @@ thread_local! {
 }
 
 #[derive(Debug)]
-struct Page {
+pub(super) struct Page {
     states: Box<[Mutex<State>]>,
     process: Process,
     /// It is weak, because it contains a file descriptor.
@@ -45,7 +45,7 @@ enum State {
 #[derive(Clone, Debug)]
 struct Slot {
     page: Arc<Page>,
-    position: usize,
+    position: u8,
 }
 
 /// The sender was dropped without an answer.
@@ -89,25 +89,37 @@ pub(crate) fn channel() -> (Sender, Receiver) {
     (Sender(Some(slot.clone())), Receiver(Some(slot)))
 }
 
+impl Page {
+    /// Returns `None` in a forked process if the lock belongs to a thread of its parent.
+    #[inline]
+    fn lock(&self, position: u8) -> Option<MutexGuard<'_, State>> {
+        let state = &self.states[usize::from(position)];
+        state.try_lock().or_else(|| self.process.is_current().then(|| state.lock()))
+    }
+
+    /// Returns whether the receiver of a slot without an answer was dropped.
+    pub(super) fn is_canceled(&self, position: u8) -> bool {
+        self.lock(position).is_none_or(|state| matches!(*state, State::Closed))
+    }
+}
+
 impl Slot {
     /// Returns the first slot of a new page.
     #[cold]
-    fn first(len: usize, process: Process, doorbell: Weak<Doorbell>) -> Slot {
+    fn first(len: u8, process: Process, doorbell: Weak<Doorbell>) -> Slot {
         let states = (0..len).map(|_| Mutex::new(State::Empty)).collect();
         Slot { page: Arc::new(Page { states, process, doorbell }), position: 0 }
     }
 
     #[inline]
     fn is_free_for(&self, doorbell: &Arc<Doorbell>) -> bool {
-        self.position < self.page.states.len()
+        usize::from(self.position) < self.page.states.len()
             && self.page.doorbell.as_ptr() == Arc::as_ptr(doorbell)
     }
 
-    /// Returns `None` in a forked process if the lock belongs to a thread of its parent.
     #[inline]
     fn lock(&self) -> Option<MutexGuard<'_, State>> {
-        let state = &self.page.states[self.position];
-        state.try_lock().or_else(|| self.page.process.is_current().then(|| state.lock()))
+        self.page.lock(self.position)
     }
 
     /// Ends the wait of the receiver. Returns `next` if it was dropped.
@@ -135,9 +147,16 @@ impl Sender {
         }
     }
 
-    /// Returns whether the receiver was dropped.
-    pub(crate) fn is_canceled(&self) -> bool {
-        self.0.as_ref().and_then(Slot::lock).is_none_or(|state| matches!(*state, State::Closed))
+    /// Returns the page and the position. As separate fields of a `Responder`, they need no padding.
+    #[inline]
+    pub(super) fn into_parts(mut self) -> (Arc<Page>, u8) {
+        let Slot { page, position } = self.0.take().expect("a sender has its slot");
+        (page, position)
+    }
+
+    #[inline]
+    pub(super) fn from_parts(page: Arc<Page>, position: u8) -> Sender {
+        Sender(Some(Slot { page, position }))
     }
 }
 
