@@ -56,6 +56,7 @@ impl ByteRange {
         ByteRange { start: short(range.start), end: short(range.end) }
     }
 
+    #[inline]
     fn bytes_in(self, payload: &[u8]) -> &[u8] {
         payload.get(self.start as usize..self.end as usize).unwrap_or_default()
     }
@@ -155,16 +156,19 @@ impl Entry {
 
     /// Returns whether all members refuse an unknown field of the command, and a reply that would
     /// change, at this point of the log.
+    #[inline]
     pub(crate) fn is_exact(&self) -> bool {
         self.is_exact
     }
 
     /// Returns whether all members ran `Replicated::command_validator` at this point of the log.
+    #[inline]
     pub(crate) fn is_validated(&self) -> bool {
         self.is_validated
     }
 
     /// Returns the encoded value.
+    #[inline]
     pub(crate) fn encoded_value(&self) -> &[u8] {
         self.value.bytes_in(&self.payload)
     }
@@ -200,6 +204,7 @@ impl Entry {
 
     /// Returns the bytes of a command that was created with
     /// [`Request::bytes`](crate::Request::bytes). For all other commands, returns their JSON text.
+    #[inline]
     pub fn bytes(&self) -> &[u8] {
         content::without_mark(self.encoded_value())
     }

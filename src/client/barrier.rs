@@ -14,7 +14,9 @@ use super::queue::Responder;
 
 pub(crate) struct Barriers {
     generation: NonZeroU64,
-    /// The number of pending commands in each generation that has any.
+    /// The number of pending commands in the current generation.
+    current: usize,
+    /// The same for each earlier generation that has any.
     commands: BTreeMap<NonZeroU64, usize>,
     /// Each barrier with its deadline, by the generation that it ends.
     waiting: BTreeMap<NonZeroU64, (Responder, Time)>,
@@ -26,7 +28,8 @@ pub(crate) struct Barriers {
 impl Barriers {
     pub(crate) fn new() -> Barriers {
         let (commands, waiting, deadlines) = Default::default();
-        Barriers { generation: NonZeroU64::MIN, commands, waiting, deadlines, cleanup_len: 0 }
+        let generation = NonZeroU64::MIN;
+        Barriers { generation, current: 0, commands, waiting, deadlines, cleanup_len: 0 }
     }
 
     pub(crate) fn add(&mut self, mut responder: Responder, timeout_us: Option<u64>, now: Time) {
@@ -39,6 +42,9 @@ impl Barriers {
         responder.received_at = now;
         self.waiting.insert(self.generation, (responder, ends_at));
         self.deadlines.insert((ends_at, self.generation));
+        if self.current > 0 {
+            self.commands.insert(self.generation, std::mem::take(&mut self.current));
+        }
         self.generation = self.generation.saturating_add(1);
     }
 
@@ -47,7 +53,7 @@ impl Barriers {
     pub(crate) fn on_request(&mut self, responder: &mut Responder) {
         if let Some(generation) = responder.generation() {
             *generation = self.generation;
-            *self.commands.entry(self.generation).or_default() += 1;
+            self.current += 1;
         }
     }
 
@@ -58,7 +64,10 @@ impl Barriers {
         mut responder: Responder,
         result: RequestResult,
     ) -> Result<(), RequestResult> {
-        if let Some(generation) = responder.generation()
+        let generation = responder.generation().copied();
+        if generation == Some(self.generation) {
+            self.current = self.current.saturating_sub(1);
+        } else if let Some(generation) = &generation
             && let Some(count) = self.commands.get_mut(generation)
         {
             *count -= 1;

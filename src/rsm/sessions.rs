@@ -196,11 +196,14 @@ impl Sessions {
     }
 
     /// Closes the sessions that have expired at client entry `now` and returns their ids.
+    #[inline(always)]
     pub fn expire(&mut self, now: u64, values: &mut ValueCache) -> Vec<Index> {
+        if now < self.next_expiry_check { Vec::new() } else { self.close_expired(now, values) }
+    }
+
+    #[cold]
+    fn close_expired(&mut self, now: u64, values: &mut ValueCache) -> Vec<Index> {
         let mut closed = Vec::new();
-        if now < self.next_expiry_check {
-            return closed;
-        }
         self.live.retain_mut(|session| {
             let is_live = now - session.last_used <= self.limits.session_span;
             if !is_live {

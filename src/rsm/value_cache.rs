@@ -64,6 +64,8 @@ impl ValueRef {
 
 /// Number of empty or unused slots that are never worth freeing.
 const SPARE_SLOTS: usize = 64;
+/// The same while values leave in order. The next batch of commands will need these slots.
+const MIN_BUSY_SLOTS: usize = 4096;
 
 /// The kept values, numbered from 1 in the order of the log.
 ///
@@ -110,7 +112,11 @@ impl ValueCache {
     /// Stores a value with one holder.
     #[inline]
     pub fn keep(&mut self, output: &Output) -> ValueRef {
-        if output.is_null() { ValueRef::NULL } else { self.encode_and_keep(output) }
+        match output {
+            _ if output.is_null() => ValueRef::NULL,
+            Output::Text(text) => self.keep_encoded(SmallVec::from_slice(text.as_bytes())),
+            _ => self.encode_and_keep(output),
+        }
     }
 
     fn encode_and_keep(&mut self, output: &Output) -> ValueRef {
@@ -124,6 +130,11 @@ impl ValueCache {
             self.scratch.shrink_to_fit();
             SmallVec::from_vec(std::mem::take(&mut self.scratch))
         };
+        self.keep_encoded(encoded)
+    }
+
+    #[inline(always)]
+    fn keep_encoded(&mut self, encoded: SmallVec<[u8; 32]>) -> ValueRef {
         if VALUE_COST_BYTES + encoded.len() > self.max_bytes {
             return ValueRef::NOT_KEPT;
         }
@@ -141,7 +152,22 @@ impl ValueCache {
     }
 
     /// Removes a holder, and the value with its last one. The value may have been removed before.
+    #[inline]
     pub fn release(&mut self, value: ValueRef) {
+        // Values usually leave in the order in which they came.
+        if let (Some(oldest), Some(next)) = (self.slots.front(), self.slots.get(1))
+            && (oldest.number, oldest.holders) == (value.0, 1)
+            && self.slots.len() == self.value_count
+        {
+            self.bytes -= VALUE_COST_BYTES + oldest.encoded.len();
+            (self.first, self.value_count) = (next.number, self.value_count - 1);
+            self.slots.pop_front();
+            return self.shrink_if_unused(MIN_BUSY_SLOTS);
+        }
+        self.release_any(value);
+    }
+
+    fn release_any(&mut self, value: ValueRef) {
         let Some(position) = self.position(value.0) else {
             return;
         };
@@ -271,6 +297,7 @@ impl ValueCache {
     }
 
     /// Gives the next number to a value.
+    #[inline(always)]
     fn push(&mut self, encoded: SmallVec<[u8; 32]>, holders: u32) {
         // A ring buffer touches all of its memory, so it grows by less than the usual factor of 2.
         if self.slots.len() == self.slots.capacity() {
@@ -292,10 +319,15 @@ impl ValueCache {
         if self.slots.len() > 2 * self.value_count + SPARE_SLOTS {
             self.slots.retain(|cached| !cached.encoded.is_empty());
         }
-        if self.slots.capacity() > 8 * self.slots.len() + SPARE_SLOTS {
+        self.shrink_if_unused(SPARE_SLOTS);
+        self.first = self.slots.front().map_or(self.next, |cached| cached.number);
+    }
+
+    #[inline]
+    fn shrink_if_unused(&mut self, spare_slots: usize) {
+        if self.slots.capacity() > 8 * self.slots.len() + spare_slots {
             self.slots.shrink_to(2 * self.slots.len() + SPARE_SLOTS);
         }
-        self.first = self.slots.front().map_or(self.next, |cached| cached.number);
     }
 }
 

@@ -52,6 +52,7 @@ impl PartialEq for JsonText {
 }
 
 impl JsonText {
+    #[inline]
     pub(crate) fn as_bytes(&self) -> &[u8] {
         match self {
             JsonText::Owned(text) => text,
@@ -69,6 +70,7 @@ impl Output {
     /// Encodes a typed reply as JSON. Returns `Bytes` if a `Value` cannot represent it, for example
     /// because of an integer of more than 64 bits. Fails if the client would read `None` instead of
     /// a part of it.
+    #[inline]
     pub(crate) fn from_reply<T: Serialize + DeserializeOwned>(
         reply: &T,
     ) -> serde_json::Result<Output> {
@@ -80,8 +82,11 @@ impl Output {
     }
 
     /// Also returns whether the JSON may contain `null`.
+    #[inline]
     fn encode<T: Serialize>(reply: &T) -> serde_json::Result<(Output, bool)> {
-        let text = |json: &[u8], has_null| (Output::Text(JsonText::Owned(json.into())), has_null);
+        let text = |json: &[u8], has_null| {
+            (Output::Text(JsonText::Owned(SmallVec::from_slice(json))), has_null)
+        };
         if let Ok(encoded) = json::encode_like_value(reply, text) {
             return Ok(encoded);
         }

@@ -32,12 +32,16 @@ pub(crate) fn is_plain<T: DeserializeOwned>() -> bool {
     recall(explore::<T>)
 }
 
+#[inline]
 fn recall(explore: fn() -> bool) -> bool {
     let key = explore as usize;
     let known = KNOWN.try_with(|known| known.borrow().iter().find(|it| it.0 == key).copied());
-    if let Ok(Some((_, is_plain))) = known {
-        return is_plain;
-    }
+    if let Ok(Some((_, is_plain))) = known { is_plain } else { remember(explore) }
+}
+
+#[cold]
+fn remember(explore: fn() -> bool) -> bool {
+    let key = explore as usize;
     // A `Deserialize` of the program may panic at a filler.
     let is_plain = catch_unwind(explore).unwrap_or(false);
     let _ = KNOWN.try_with(|known| known.borrow_mut().push((key, is_plain)));
