@@ -110,9 +110,9 @@ impl Recorder {
     }
 
     /// Measures the disk usage. Blocks for as long as the disk hangs, so only threads that use the
-    /// disk anyway may call this function.
-    pub(crate) fn measure_disk(&self) {
-        let Some(directory) = &self.directory else { return };
+    /// disk anyway may call this function. Returns the free space in bytes, if it is known.
+    pub(crate) fn measure_disk(&self) -> Option<u64> {
+        let directory = self.directory.as_ref()?;
         if let Ok(files) = std::fs::read_dir(directory) {
             let sizes = files.flatten().filter_map(|file| file.metadata().ok());
             let bytes = sizes.map(|metadata| metadata.len()).sum();
@@ -122,7 +122,9 @@ impl Recorder {
         if let Ok(disk) = rustix::fs::statvfs(directory) {
             let bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
             self.disk_free_bytes.store(bytes.max(1), Ordering::Relaxed);
+            return Some(bytes);
         }
+        None
     }
 
     pub(crate) fn record_shared_bytes(&self, bytes: Option<u64>) {

@@ -79,6 +79,7 @@ use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, Raft, RaftReady, StateBefore, StepError};
 use crate::types::ids::{BootId, ClusterId, Index, NodeId, NodeInstance, Time, WriteNumber};
 use crate::types::liveness::LivenessChange;
+use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::membership::versions::has_repairs;
 use crate::types::rng::{Generators, Seed};
@@ -411,6 +412,24 @@ impl Cluster {
         // Events can refer to entries that the snapshot covers.
         self.process_events(now);
         self.cx.raft.add_snapshot(snapshot, now);
+        self.process_events(now);
+    }
+
+    /// See [`Raft::evict`].
+    pub fn evict(&mut self, kept_bytes: usize) {
+        self.cx.raft.evict(kept_bytes);
+    }
+
+    /// See [`Raft::add_read_entries`].
+    pub fn add_read_entries(&mut self, from: Index, entries: Vec<LogEntry>) {
+        self.cx.raft.add_read_entries(from, entries);
+    }
+
+    /// See [`Raft::set_disk_limit`].
+    pub fn set_disk_limit(&mut self, bytes: u64, now: Time) {
+        // Events can refer to the entries that this removes.
+        self.process_events(now);
+        self.cx.raft.set_disk_limit(bytes, now);
         self.process_events(now);
     }
 

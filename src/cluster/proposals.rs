@@ -314,7 +314,7 @@ impl DuplicateFilter {
         // The first call inspects only uncommitted entries. A search of the whole log would delay
         // the first heartbeats of a new leader.
         let inspected = if self.last_index == Index(0) { commit_index } else { self.last_index };
-        for (index, entry) in log.from(inspected.max(oldest).next()) {
+        for (index, entry) in log.recent_from(inspected.max(oldest).next()) {
             if let Payload::Client(command) = &entry.payload {
                 self.by_checksum.insert(crc32fast::hash(command), index);
             }

@@ -9,6 +9,7 @@ use crate::cluster::ClusterConfig;
 use crate::cluster::peers::PeerConfig;
 use crate::raft::RaftConfig;
 use crate::raft::entries::MESSAGE_BYTES;
+use crate::raft::log::LOG_MEMORY_BYTES;
 use crate::transport::path::DatagramLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::SupportedVersions;
@@ -32,6 +33,10 @@ pub(crate) struct EngineConfig {
     pub(crate) snapshot_pause_us: u64,
     /// Size of the entries between two snapshots, in bytes. `None`: it depends on the state.
     pub(crate) snapshot_every_bytes: Option<u64>,
+    /// Size of the applied entries that a log on disk keeps in memory, in bytes.
+    pub(crate) log_memory_bytes: usize,
+    /// Whether a log on disk may grow with the free space. The user has then set no limit for it.
+    pub(crate) has_long_log: bool,
     /// Time between two ticks, in microseconds. `None` if there are none.
     pub(crate) tick_us: Option<u64>,
     /// Time from a change of the state to its comparison, in microseconds. `None`: only on request.
@@ -117,6 +122,8 @@ impl EngineConfig {
             snapshot_every: settings.snapshot_every,
             snapshot_pause_us: settings.snapshot_pause_us,
             snapshot_every_bytes: settings.snapshot_every_bytes,
+            log_memory_bytes: LOG_MEMORY_BYTES,
+            has_long_log: settings.has_long_log,
             tick_us: settings.tick_us,
             accept_skipped_until: settings.accept_skipped_until,
             comparison_delay_us: config

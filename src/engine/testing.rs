@@ -31,6 +31,8 @@ impl EngineConfig {
             snapshot_every: 10_000,
             snapshot_pause_us: 0,
             snapshot_every_bytes: None,
+            log_memory_bytes: crate::raft::log::LOG_MEMORY_BYTES,
+            has_long_log: false,
             tick_us: None,
             comparison_delay_us: None,
             accept_skipped_until: 0,

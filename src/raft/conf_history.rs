@@ -25,8 +25,8 @@ impl ConfHistory {
             configurations.push(snapshot.members_index, snapshot.conf_state());
             covered = snapshot.id.index;
         }
-        for (index, entry) in log.from(covered.next()) {
-            if let Some(conf) = entry.payload.conf_state() {
+        for (index, entry) in log.internal_entries(covered, log.last_index()) {
+            if let Some(conf) = entry.conf_state() {
                 configurations.push(index, conf);
             }
         }

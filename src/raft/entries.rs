@@ -106,7 +106,8 @@ impl SelectedEntries {
             return (entries.clone(), *size_bytes);
         }
         let (count, size_bytes) = count_for_append(log, selection);
-        let entries = Entries::Shared(log.range(selection.next_index, count).cloned().collect());
+        let entries =
+            Entries::Shared(log.loaded_from(selection.next_index).take(count).cloned().collect());
         self.0.push((selection, entries.clone(), size_bytes));
         (entries, size_bytes)
     }
@@ -120,7 +121,7 @@ impl SelectedEntries {
 /// Returns the number of entries for one append, and their size in bytes.
 fn count_for_append(log: &Log, Selection { next_index, max_bytes }: Selection) -> (usize, usize) {
     let (mut count, mut size_bytes) = (0, 0);
-    for (_, entry) in log.from(next_index).take(MAX_APPEND_ENTRIES.get()) {
+    for entry in log.loaded_from(next_index).take(MAX_APPEND_ENTRIES.get()) {
         if count > 0 && size_bytes + entry.size_bytes() > max_bytes {
             break;
         }

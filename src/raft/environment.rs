@@ -22,6 +22,8 @@ pub struct Environment {
     pub accepts_chunks: bool,
     /// Whether this node rejects new entries while it has committed ones to apply.
     pub is_log_full: bool,
+    /// Maximum size of the log that is kept for a member that is away, in bytes (`log_retention`).
+    pub disk_limit: u64,
     pub elections: Elections,
     /// The messages that are processed now arrived after this time.
     pub caught_up_at: Time,
@@ -66,6 +68,7 @@ impl Environment {
             send_windows: Vec::new(),
             accepts_chunks: true,
             is_log_full: false,
+            disk_limit: 0,
             elections: Elections::Allowed,
             caught_up_at: now,
             is_removed: false,

@@ -43,6 +43,8 @@ pub struct Leader {
     pub(super) snapshot_rate: RateLimit,
     /// The entries that were sent in the current flush.
     pub(super) selected: SelectedEntries,
+    /// A stored entry for which a follower has waited in the last flush.
+    pub(super) entry_to_read: Option<Index>,
     pub(super) quorum_check: QuorumCheck,
     pub(super) heartbeat_filter: HeartbeatFilter,
 }
@@ -304,6 +306,10 @@ impl Leader {
             progress.commit_notifier.on_sent(leader_commit);
         }
         Some(AppendEntries { term, seq, prev_log_index, prev_log_term, leader_commit, entries })
+    }
+
+    pub fn entry_to_read(&self) -> Option<Index> {
+        self.entry_to_read
     }
 
     /// Returns the next chunk of a snapshot for a follower, if its window allows one, and records

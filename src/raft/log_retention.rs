@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | the last ones | followers that are slightly behind | `MAX_TAIL_BYTES` |
 //! | as a leader, all that a member needs | members that are catching up | `MAX_CATCH_UP_BYTES` |
+//! | the same, with a log on disk | members that are away, too | `Environment::disk_limit`, while a snapshot would not be much faster |
 //!
 //! The second limit rises to the length of the snapshot.
 //!
@@ -38,13 +39,18 @@ const CATCH_UP_TIMEOUTS: Limit<u64> = Limit::new(10, 1..=3);
 /// receive it from the beginning.
 const MIN_TRANSFER_PAUSE_US: Limit<u64> = Limit::new(60_000_000, 0..=2_000_000);
 
+/// Applying an entry takes about as long as sending and restoring this many bytes of a snapshot.
+const SNAPSHOT_BYTES_PER_ENTRY: u64 = 100;
+/// A member may miss this many entries even if the snapshot is short. It applies them in about a second.
+const MIN_MISSED_ENTRIES: u64 = 100_000;
+
 impl Raft {
     /// Removes the entries that the latest snapshot covers, except those that the table above
     /// keeps.
     pub(super) fn trim_log(&mut self, now: Time) {
         let Some(snapshot) = self.snapshots().latest() else { return };
         let (index, tail_base) = (snapshot.id.index, self.tail_base(snapshot));
-        let base = tail_base.min(self.catch_up_base(index, now));
+        let base = tail_base.min(self.catch_up_base(index, now)).min(self.absence_base(snapshot));
         if self.would_abort_transfer(base, now) {
             let text = "the transfer of a snapshot starts over, because the log grows faster than the \
                  member receives it; check snapshot_bytes_per_second, and the member's network and \
@@ -82,6 +88,22 @@ impl Raft {
         let snapshot_length = usize::try_from(longest).unwrap_or(usize::MAX);
         let max_bytes = MAX_CATCH_UP_BYTES.get().max(snapshot_length);
         self.log().index_within_bytes(index, max_bytes).max(needed)
+    }
+
+    /// Returns the index after which to keep a log on disk for members that are away or catching up.
+    fn absence_base(&self, snapshot: &Snapshot) -> Index {
+        let (log, index) = (self.log(), snapshot.id.index);
+        let max_bytes = usize::try_from(self.environment.disk_limit).unwrap_or(usize::MAX);
+        let Some(leader) = self.leader_state().filter(|_| max_bytes > 0) else { return index };
+        // An incomplete snapshot does not show the size of the state, which is usually large.
+        let max_entries = match snapshot.is_complete {
+            true => MIN_MISSED_ENTRIES.max(snapshot.id.length / SNAPSHOT_BYTES_PER_ENTRY),
+            false => u64::MAX,
+        };
+        let oldest = log.index_within_bytes(log.last_index(), max_bytes);
+        let oldest = oldest.max(Index(index.0.saturating_sub(max_entries)));
+        let needed = leader.progress().values().filter_map(Progress::needed_after);
+        needed.filter(|needed| *needed >= oldest).min().unwrap_or(index)
     }
 
     /// Returns whether a member in contact would need a newer snapshot after a compaction up to

@@ -44,7 +44,7 @@
 //!   and `quorum` decides what is committed. `commit_notifier` decides when to send the commit
 //!   index separately. `entries` selects the entries of an append, and `heartbeat_filter` saves
 //!   heartbeats.
-//! - Log: `log` stores the entries in memory, and `conf_history` lists its configurations.
+//! - Log: `log` has the entries that are in memory, and `conf_history` lists its configurations.
 //!   `hard_state` is the persistent state.
 //! - Snapshots: `snapshot_state` contains the latest one, and `log_retention` compacts the log.
 //!   `snapshot_transfer` sends and receives chunks within `rate_limit`, and `install_snapshot`
@@ -467,6 +467,25 @@ impl Raft {
             TraceText::about("sends ", follower, end)
         });
         self.send_chunks(now);
+    }
+}
+
+/// A log on disk.
+impl Raft {
+    /// Evicts the applied entries from the memory, except about `kept_bytes` of them.
+    pub fn evict(&mut self, kept_bytes: usize) {
+        self.log.evict(self.last_applied().min(self.writes.durable()), kept_bytes);
+    }
+
+    /// See `Log::add_read_entries`.
+    pub fn add_read_entries(&mut self, from: Index, entries: Vec<LogEntry>) {
+        self.log.add_read_entries(from, entries);
+    }
+
+    /// Sets `Environment::disk_limit`, and removes the entries that are no longer kept.
+    pub fn set_disk_limit(&mut self, bytes: u64, now: Time) {
+        self.environment.disk_limit = bytes;
+        self.trim_log(now);
     }
 }
 

@@ -167,6 +167,7 @@ impl Raft {
         self.flush_reads(now);
         if let Some(leader) = self.role.as_leader_mut() {
             leader.snapshot_rate.reset_waiting();
+            leader.entry_to_read = None;
         }
         let mut last = None;
         while let Some(member) = self.role.as_leader().and_then(|leader| leader.member_after(last))
@@ -216,6 +217,10 @@ impl Raft {
             return false;
         }
         if progress.is_full() {
+            return false;
+        }
+        if self.log.needs_read(next_index) {
+            leader.entry_to_read.get_or_insert(next_index);
             return false;
         }
         let (term, commit_index) = (self.hard_state.term, self.commit_index);

@@ -179,6 +179,7 @@ impl Leader {
             reads: _,
             snapshot_rate: _,
             selected: _,
+            entry_to_read: _,
             quorum_check: _,
             heartbeat_filter: _,
         } = self;

@@ -507,6 +507,8 @@ impl<'a> EventLoop<'a> {
                 }
                 self.engine.written(number, now);
             }
+            RunInput::EntriesRead(entries) => self.engine.entries_read(entries),
+            RunInput::FreeDisk(bytes) => self.engine.set_free_disk(bytes, now),
             RunInput::Saved => {
                 self.logger.log_snapshot_saved(DelayedWork::Snapshot);
                 self.logger.log_snapshot_saved(DelayedWork::Transfer);
@@ -574,6 +576,9 @@ impl<'a> EventLoop<'a> {
             let status = self.engine.status();
             let uncommitted = status.last_index().0 - status.commit_index().0;
             disk.write(&mut self.output.writes, uncommitted);
+            if let Some(from) = self.output.read.take() {
+                disk.read(from);
+            }
             if let Some(base) = self.output.trim.take() {
                 disk.trim(base, self.engine.status().versions().map_or(0, |it| it.features));
             }

@@ -21,6 +21,7 @@ use crate::engine::{ApplyResult, ChunkResult, SnapshotFailure};
 use crate::runtime::published::Published;
 use crate::threads::plain_mutex::PlainMutex;
 use crate::types::ids::WriteNumber;
+use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
@@ -52,6 +53,10 @@ pub(crate) enum NodeInput {
 pub(crate) enum RunInput {
     /// This write and all earlier ones are durable.
     Written(WriteNumber),
+    /// The result of `EngineOutput::read`.
+    EntriesRead(Vec<LogEntry>),
+    /// The free space on the disk of the log, in bytes.
+    FreeDisk(u64),
     /// The requested snapshot is durable.
     Saved,
     /// A part of this snapshot was stored, or storing it has failed.

@@ -6,6 +6,7 @@
 use std::io;
 
 use crate::engine::{PendingSnapshot, SnapshotFailure};
+use crate::raft::log::Log;
 use crate::raft::snapshot_transfer::SnapshotPart;
 use crate::raft::{PersistedState, WriteBatch};
 use crate::sim::checker::{DiskImage, Property, PropertyResult, broken, ensure};
@@ -14,6 +15,7 @@ use crate::storage::fs::ReadFiles;
 use crate::storage::{SnapshotStore, StorageError, Wal, foreign_state};
 use crate::types::encoding::snapshot::SnapshotSink;
 use crate::types::ids::{Index, NodeId, Term};
+use crate::types::log_entry::LogEntry;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
 
@@ -79,10 +81,11 @@ impl SimDisk {
         &mut self,
         name: &str,
         node_id: NodeId,
+        memory_bytes: usize,
         durable: &mut DiskImage,
     ) -> Result<Result<PersistedState, String>, crate::sim::checker::PropertyViolation> {
         assert!(self.open.is_none(), "{name} is already running");
-        let opened = Wal::open_sized(self.files.clone(), name, node_id, SEGMENT_BYTES);
+        let opened = Wal::open_lean(self.files.clone(), name, node_id, SEGMENT_BYTES, memory_bytes);
         let (mut wal, recovered) = match opened {
             Ok(opened) => opened,
             Err(error) if self.full => {
@@ -95,27 +98,28 @@ impl SimDisk {
             }
         };
         let saved = recovered.saved;
-        self.check(name, node_id, &saved, durable)?;
-        *durable = disk_image(&saved);
+        let entries = wal.read_after(saved.log.base_index());
+        ensure(&RECOVERED, entries.is_ok() && saved.node_id == node_id, || {
+            format!("{name} has the log {}, with {entries:?}", saved.node_id)
+        })?;
+        let recovered = disk_image(&saved, entries.unwrap_or_default());
+        ensure(&RECOVERED, agrees_with(&recovered, &saved.log), || {
+            format!("{name} reads other entries than it has recovered")
+        })?;
+        self.check(name, &recovered, durable)?;
+        *durable = recovered;
         let snapshot_store = wal.take_snapshot_store();
         self.open = Some((wal, snapshot_store));
         Ok(Ok(saved))
     }
 
-    fn check(
-        &mut self,
-        name: &str,
-        node_id: NodeId,
-        saved: &PersistedState,
-        durable: &DiskImage,
-    ) -> PropertyResult {
+    fn check(&mut self, name: &str, recovered: &DiskImage, durable: &DiskImage) -> PropertyResult {
         let possible = std::mem::take(&mut self.possible);
-        let recovered = disk_image(saved);
         let is_possible = match possible.is_empty() {
-            true => is_equivalent(&recovered, durable),
-            false => possible.iter().any(|image| is_equivalent(&recovered, image)),
+            true => is_equivalent(recovered, durable),
+            false => possible.iter().any(|image| is_equivalent(recovered, image)),
         };
-        ensure(&RECOVERED, is_possible && saved.node_id == node_id, || {
+        ensure(&RECOVERED, is_possible, || {
             let describe = |image: &DiskImage| {
                 let snapshot = image.snapshot.as_ref().map(|snapshot| snapshot.id.index);
                 let (base, last) = (image.base.0, image.last_index());
@@ -124,7 +128,7 @@ impl SimDisk {
             let expected: Vec<String> = possible.iter().chain([durable]).map(describe).collect();
             format!(
                 "{name} recovered {}; possible states: {}",
-                describe(&recovered),
+                describe(recovered),
                 expected.join("; ")
             )
         })
@@ -147,6 +151,10 @@ impl SimDisk {
         // follows every second write.
         self.writes += 1;
         if self.writes.is_multiple_of(2) { wal.mark() } else { Ok(()) }
+    }
+
+    pub(super) fn read(&mut self, from: Index) -> Result<Vec<LogEntry>, StorageError> {
+        self.open.as_mut().expect("the node is running").0.read(from)
     }
 
     /// Returns whether a running node uses this disk.
@@ -311,10 +319,9 @@ impl SimDisk {
 }
 
 /// Converts a recovered state to the form in which the checker stores disks.
-fn disk_image(saved: &PersistedState) -> DiskImage {
+fn disk_image(saved: &PersistedState, entries: Vec<LogEntry>) -> DiskImage {
     let PersistedState { node_id: _, hard, snapshot, log } = saved;
     let base = (log.base_index(), log.base_term());
-    let entries = log.from(base.0.next()).map(|(_, entry)| entry.clone()).collect();
     DiskImage {
         hard: hard.clone(),
         snapshot: snapshot.clone(),
@@ -322,6 +329,12 @@ fn disk_image(saved: &PersistedState) -> DiskImage {
         entries,
         ..DiskImage::default()
     }
+}
+
+/// Returns whether the image has the length of the log, and all of its entries that are in memory.
+fn agrees_with(image: &DiskImage, log: &Log) -> bool {
+    image.last_index() == log.last_index()
+        && log.recent_from(Index(1)).all(|(index, entry)| image.entry(index) == Some(entry))
 }
 
 /// Returns whether both states are equal. Entries that a snapshot covers may be missing.

@@ -13,7 +13,8 @@ use crate::engine::{ApplyJob, ApplyResult, ChunkResult, Engine, SnapshotFailure,
 use crate::raft::{PersistedState, WriteBatch};
 use crate::rsm::ReplicatedState;
 use crate::sim::checker::{Property, PropertyResult, ensure};
-use crate::types::ids::{NodeId, Time, WriteNumber};
+use crate::types::ids::{Index, NodeId, Time, WriteNumber};
+use crate::types::log_entry::LogEntry;
 use crate::types::membership::address::NodeAddress;
 use crate::types::snapshot::StoredPart;
 use crate::types::snapshot::{Snapshot, SnapshotMeta};
@@ -50,6 +51,8 @@ pub(super) enum NodeEvent {
     PortClosed(SocketAddr, Vec<u8>),
     Request(u64, Request),
     Written(WriteNumber),
+    EntriesRead(Vec<LogEntry>),
+    FreeDisk(u64),
     Saved,
     Resolved(NodeAddress, Vec<SocketAddr>),
     Done(Box<ApplyResult>),
@@ -96,6 +99,8 @@ pub(crate) struct RunningNode {
     steps_without_sleep: u32,
     /// Pending writes, with the time at which each one is completed.
     pub(super) pending_writes: VecDeque<(u64, WriteBatch)>,
+    /// The entry from which the disk reads the log next.
+    pub(super) pending_read: Option<Index>,
     /// Snapshot that is being written to the disk.
     pub(super) pending_snapshot: Option<Snapshot>,
     /// Results of reading and storing parts of snapshots, which the disk has not reported yet.
@@ -173,6 +178,7 @@ impl RunningNode {
             next_step_at: now,
             steps_without_sleep: 0,
             pending_writes: VecDeque::new(),
+            pending_read: None,
             pending_snapshot: None,
             pending_parts: Vec::new(),
             interrupted_snapshot,
@@ -221,6 +227,8 @@ impl RunningNode {
                     self.engine.request(ticket, request, time);
                 }
                 NodeEvent::Written(number) => self.engine.written(number, time),
+                NodeEvent::EntriesRead(entries) => self.engine.entries_read(entries),
+                NodeEvent::FreeDisk(bytes) => self.engine.set_free_disk(bytes, time),
                 NodeEvent::Saved => self.engine.saved(time),
                 NodeEvent::Resolved(name, found) => self.engine.resolved(&name, found),
                 NodeEvent::Done(done) => drop(self.engine.done(*done, time)),

@@ -11,6 +11,7 @@ use crate::api::state_machine::StateMachine;
 use crate::cluster::BacklogLimit;
 use crate::cluster::peers::PeerConfig;
 use crate::engine::requests::COMPARISON_DELAY_US;
+use crate::raft::log::LOG_MEMORY_BYTES;
 use crate::rsm::ReplyLimits;
 use crate::types::keyring::Keyring;
 use crate::types::membership::versions::MIN_FEATURE_LEVEL;
@@ -118,6 +119,17 @@ impl Scenario {
             (Load::Cells, 3) => 300_000,
             _ => COMPARISON_DELAY_US,
         }
+    }
+
+    /// Returns the size of the applied entries that a log on disk keeps in memory, in bytes.
+    pub(super) fn log_memory_bytes(&self) -> usize {
+        *SimRng::new(self.seed ^ 0x106_b17e).pick(&[0, 500, 5_000, LOG_MEMORY_BYTES])
+    }
+
+    /// Returns the free space that a disk reports, in bytes. `None` if the user has limited the log.
+    pub(super) fn free_disk_bytes(&self) -> Option<u64> {
+        let bytes = *SimRng::new(self.seed ^ 0xf4ee_d15c).pick(&[0, 0, 0, 0, 40_000, 1 << 40]);
+        (self.disks && bytes > 0).then_some(bytes)
     }
 
     /// Returns whether the state machines have a `digest`, so that a difference causes a repair.

@@ -143,9 +143,9 @@ pub(crate) fn last_entry(state: &PersistedState) -> (Index, Term) {
 /// Returns whether the log contains the start of a cluster that was created from an export.
 pub(crate) fn is_restored(state: &PersistedState) -> bool {
     let log = &state.log;
-    log.from(log.base_index().next()).any(|(index, entry)| {
-        let starts_term = log.term_at(index.previous()).is_some_and(|term| term < entry.term);
-        starts_term && matches!(entry.payload, Payload::Internal(InternalEntry::Members(_)))
+    log.internal_entries(log.base_index(), log.last_index()).any(|(index, entry)| {
+        let starts_term = log.term_at(index.previous()) < log.term_at(index);
+        starts_term && matches!(entry, InternalEntry::Members(_))
     })
 }
 

@@ -130,7 +130,8 @@ fn read_export<F: ReadFiles>(
     files: &F,
     node_name: Option<&str>,
 ) -> Result<PersistedState, StorageError> {
-    let recovered = recovery::read(files, &recovery::list(files)?, node_name)?;
+    let recovered =
+        recovery::read(files, &recovery::list(files)?, node_name, recovery::Loaded::AfterSnapshot)?;
     let saved = recovered.map(|recovered| recovered.saved);
     saved.filter(|saved| saved.members().is_some()).ok_or_else(|| StorageError::Unusable {
         file: files.describe(""),

@@ -16,7 +16,7 @@ const PREFIX: &str = "foreign-state-";
 /// of the leader has replaced it.
 pub(crate) fn is_foreign_in_memory(saved: &PersistedState) -> bool {
     let snapshot = saved.snapshot.as_ref();
-    saved.log.is_empty() || snapshot.is_some_and(|it| saved.log.entry(it.id.index).is_none())
+    saved.log.is_empty() || snapshot.is_some_and(|it| !saved.log.contains(it.id.index))
 }
 
 /// Returns whether a state machine that has applied this entry is older than the log. The answer is

@@ -136,7 +136,7 @@ impl Start {
             Ok(None) => None,
             Err(error) => return Ok(Start { error: Some(error), ..Start::default() }),
         };
-        match recovery::read_running(files) {
+        match recovery::read_running(files, recovery::Loaded::NEWEST) {
             Ok(Some(recovered)) => {
                 let checked = node_file::check_contradiction(files, &recovered.manifest)
                     .and_then(|()| FailedCommands::read(files, &recovered.saved));

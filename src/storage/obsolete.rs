@@ -61,7 +61,7 @@ pub(crate) fn read_obsolete_log(dir: &Path) -> Result<Option<PersistedState>, St
 pub(crate) fn read_renamed<F: ReadFiles>(files: F) -> Result<Option<PersistedState>, StorageError> {
     let files = PrefixedFiles { files, prefix: PREFIX };
     let listing = recovery::list(&files)?;
-    match recovery::read(&files, &listing, None) {
+    match recovery::read(&files, &listing, None, recovery::Loaded::NEWEST) {
         Err(StorageError::Damaged { .. } | StorageError::Unusable { .. }) => Ok(None),
         recovered => Ok(recovered?.map(|recovered| recovered.saved)),
     }

@@ -5,27 +5,82 @@ use std::time::Duration;
 use std::{io, thread};
 
 use crate::raft::PersistedState;
+use crate::raft::log::LOG_MEMORY_BYTES;
 use crate::types::ids::Index;
 use crate::types::snapshot::SnapshotMeta;
 use crate::types::snapshot_data::ReadAt;
 
+use super::entry_index::{EntryIndex, Frames};
 use super::error::{IoContext, StorageError};
 use super::file_error::{damaged, head_error};
 use super::file_names::{self, FileKind, NODE_FILE};
 use super::format::{
-    FRAMES_AT, MARK_BYTES, Manifest, Salt, SegmentEnd, SegmentHead, decode_mark, frames_end,
-    mark_positions, segment_len,
+    Checkpoint, FRAMES_AT, MARK_BYTES, Manifest, Salt, SegmentEnd, SegmentHead, decode_mark,
+    frames_end, mark_positions, segment_len,
 };
 use super::fs::{ReadFiles, read_whole};
 use super::node_file;
-use super::record::take_record;
+use super::record::{WalRecord, take_record};
 use super::replay::ReplayedState;
 use super::segment::{FrameIter, frames_written, heads_from};
 use super::snapshots::{self, other_log_error};
+use super::wal::SEGMENT_BYTES;
 
 /// Number of attempts to read the files of a running node, which may remove some of them meanwhile.
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The entries that a recovered log has in memory. All others are stored (`raft::log`).
+#[derive(Clone, Copy)]
+pub(crate) enum Loaded {
+    /// About `bytes` at its end. `segment_bytes` is the full length of a segment.
+    Newest { bytes: usize, segment_bytes: u64 },
+    /// At least those that no snapshot covers.
+    AfterSnapshot,
+}
+
+impl Loaded {
+    pub(crate) const NEWEST: Loaded =
+        Loaded::Newest { bytes: LOG_MEMORY_BYTES, segment_bytes: SEGMENT_BYTES };
+}
+
+/// The log after some records, and the positions of its entries.
+struct Replay {
+    state: ReplayedState,
+    index: EntryIndex,
+    /// The arguments for `Log::evict`.
+    evicts_until: Index,
+    kept_bytes: usize,
+}
+
+impl Replay {
+    fn new(checkpoint: &Checkpoint, loaded: Loaded, listing: &Listing) -> Replay {
+        let covered = match listing.snapshots.first().and_then(|name| file_names::kind(name)) {
+            Some(FileKind::Snapshot(index, _)) => index,
+            _ => Index(0),
+        };
+        let (evicts_until, kept_bytes, segment_bytes) = match loaded {
+            Loaded::Newest { bytes, segment_bytes } => (Index(u64::MAX), bytes, segment_bytes),
+            Loaded::AfterSnapshot => (covered, LOG_MEMORY_BYTES, SEGMENT_BYTES),
+        };
+        let (state, index) = (ReplayedState::new(checkpoint), EntryIndex::new(segment_bytes));
+        Replay { state, index, evicts_until, kept_bytes }
+    }
+
+    fn apply(&mut self, record: WalRecord, frame: Frames) -> Result<(), String> {
+        if record.install.is_some() {
+            self.index.clear();
+        }
+        let change = record.change.as_ref().map(|it| (it.prev_index, it.entries.len()));
+        self.state.apply(record)?;
+        if let Some((prev_index, count)) = change {
+            self.index.add(frame, prev_index, count);
+        }
+        let log = &mut self.state.log;
+        log.evict(log.last_index().min(self.evicts_until), self.kept_bytes);
+        Ok(())
+    }
+}
 
 /// The files in a directory, by kind.
 #[derive(Default, PartialEq, Eq)]
@@ -104,6 +159,8 @@ pub(crate) struct RecoveredDir {
     /// All segments in order. Empty while the directory is being created.
     pub(super) segments: Vec<SegmentInfo>,
     pub(super) last_segment: Option<LastSegment>,
+    /// `None` without segments.
+    pub(super) index: Option<EntryIndex>,
     pub(super) orphans: Vec<OrphanFile>,
     /// Messages for the operator.
     pub(super) messages: Vec<String>,
@@ -111,13 +168,16 @@ pub(crate) struct RecoveredDir {
 
 /// Reads a directory whose node may be running. The node may be creating or removing files at the
 /// same time. So an error counts only if the files have stayed the same during two attempts.
-pub(crate) fn read_running<F: ReadFiles>(files: &F) -> Result<Option<RecoveredDir>, StorageError> {
+pub(crate) fn read_running<F: ReadFiles>(
+    files: &F,
+    loaded: Loaded,
+) -> Result<Option<RecoveredDir>, StorageError> {
     let mut previous = None;
     let mut attempts = 0;
     loop {
         attempts += 1;
         let listing = list(files)?;
-        let error = match read_with(files, &listing, None, read_growing_segment) {
+        let error = match read_with(files, &listing, None, loaded, read_growing_segment) {
             Ok(recovered) => return Ok(recovered),
             Err(error) => error,
         };
@@ -145,8 +205,9 @@ pub(crate) fn read<F: ReadFiles>(
     files: &F,
     listing: &Listing,
     node_name: Option<&str>,
+    loaded: Loaded,
 ) -> Result<Option<RecoveredDir>, StorageError> {
-    read_with(files, listing, node_name, read_segment)
+    read_with(files, listing, node_name, loaded, read_segment)
 }
 
 /// A function that returns the bytes of the segment with this name.
@@ -157,6 +218,7 @@ fn read_with<F: ReadFiles>(
     files: &F,
     listing: &Listing,
     node_name: Option<&str>,
+    loaded: Loaded,
     read_newest: ReadSegment<F>,
 ) -> Result<Option<RecoveredDir>, StorageError> {
     if !listing.has_node {
@@ -179,12 +241,13 @@ fn read_with<F: ReadFiles>(
         saved: PersistedState::empty(manifest.node_id),
         segments: Vec::new(),
         last_segment: None,
+        index: None,
         orphans: Vec::new(),
         messages: Vec::new(),
         manifest,
     };
     find_orphan_segments(files, listing, &mut recovered)?;
-    let installed = read_segments(files, listing, read_newest, &mut recovered)?;
+    let installed = read_segments(files, listing, loaded, read_newest, &mut recovered)?;
     let log = &recovered.saved.log;
     let choice =
         snapshots::choose(files, snapshot_files, recovered.manifest.node_id, log, installed)?;
@@ -232,6 +295,7 @@ fn find_orphan_segments<F: ReadFiles>(
 fn read_segments<F: ReadFiles>(
     files: &F,
     listing: &Listing,
+    loaded: Loaded,
     read_newest: ReadSegment<F>,
     recovered: &mut RecoveredDir,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
@@ -245,7 +309,7 @@ fn read_segments<F: ReadFiles>(
     // Read the newest segment first. A running node may finish it while the others are read, and
     // finished segments do not change.
     let mut last = (first <= newest).then(|| read(newest, read_newest)).transpose()?;
-    let mut replay: Option<ReplayedState> = None;
+    let mut replay: Option<Replay> = None;
     let mut previous: Option<Segment> = None;
     for number in first..=newest {
         let segment = match last.take_if(|_| number == newest) {
@@ -256,7 +320,7 @@ fn read_segments<F: ReadFiles>(
         if let (Some(finished), Some(replay)) = (previous.take(), &mut replay) {
             recovered.segments.push(finished.replay_finished(files, &segment, replay)?);
         }
-        replay.get_or_insert_with(|| ReplayedState::new(&segment.head.checkpoint));
+        replay.get_or_insert_with(|| Replay::new(&segment.head.checkpoint, loaded, listing));
         previous = Some(segment);
     }
     let (Some(last), Some(mut replay)) = (previous, replay) else { return Ok(None) };
@@ -265,8 +329,10 @@ fn read_segments<F: ReadFiles>(
     recovered.segments.push(info);
     recovered.last_segment = Some(last_segment);
     recovered.messages.extend(message);
-    (recovered.saved.hard, recovered.saved.log) = (replay.hard, replay.log);
-    Ok(replay.installed)
+    recovered.index = Some(replay.index);
+    recovered.saved.hard = replay.state.hard;
+    recovered.saved.log = replay.state.log;
+    Ok(replay.state.installed)
 }
 
 /// Reads a segment. `inspect` takes no lock, so a running node may write to the segment at the same
@@ -352,7 +418,7 @@ impl Segment {
         &self,
         files: &F,
         frames: &mut FrameIter<'_>,
-        replay: &mut ReplayedState,
+        replay: &mut Replay,
     ) -> Result<SegmentInfo, StorageError> {
         let SegmentHead { number, checkpoint, .. } = &self.head;
         let mut info = SegmentInfo::new(*number, checkpoint.last_index);
@@ -361,7 +427,8 @@ impl Segment {
                 .map_err(|_| "it cannot be decoded".to_string())
                 .and_then(|record| {
                     info.installs_snapshot |= record.install.is_some();
-                    replay.apply(record)
+                    let bytes = frame.at..frames.end().at;
+                    replay.apply(record, Frames { segment: *number, salt: self.head.salt(), bytes })
                 });
             applied.map_err(|problem| {
                 let problem = format!("the record has a correct checksum, but {problem}");
@@ -377,7 +444,7 @@ impl Segment {
         &self,
         files: &F,
         next: &Segment,
-        replay: &mut ReplayedState,
+        replay: &mut Replay,
     ) -> Result<SegmentInfo, StorageError> {
         let problem = |at: u64, problem: String| damaged(files, &self.name, at, problem);
         let SegmentHead { previous_end, checkpoint, .. } = &next.head;
@@ -393,7 +460,7 @@ impl Segment {
             let text = "a record is not as it was written".to_string();
             return Err(problem(end.at, text));
         }
-        if end.chain != previous_end.chain || replay.checkpoint() != *checkpoint {
+        if end.chain != previous_end.chain || replay.state.checkpoint() != *checkpoint {
             let text = format!("{} does not continue this segment", next.name);
             return Err(problem(end.at, text));
         }
@@ -407,7 +474,7 @@ impl Segment {
         self,
         files: &F,
         node_synced: u64,
-        replay: &mut ReplayedState,
+        replay: &mut Replay,
     ) -> Result<(SegmentInfo, LastSegment, Option<String>), StorageError> {
         let Segment { name, head, bytes } = &self;
         let len = bytes.len() as u64;

@@ -11,6 +11,10 @@ use std::num::NonZeroU32;
 use super::file_names;
 use super::fs::{FileSystem, remove_lazily};
 
+/// Maximum number of spares. They last from one snapshot to the next. A log that was kept for a member
+/// that was away is much longer.
+const MAX_SPARES: usize = 40;
+
 /// The file of an obsolete segment of the full length.
 pub(super) struct Spare {
     name: String,
@@ -47,6 +51,9 @@ pub(super) struct Spares {
 impl Spares {
     /// Keeps a segment that the file `node` no longer names. Returns `false` if the caller must remove it.
     pub(super) fn keep<F: FileSystem>(&mut self, files: &F, number: u64, written: u64) -> bool {
+        if self.spares.len() >= MAX_SPARES {
+            return false;
+        }
         let segment = file_names::segment(number);
         let name = file_names::temporary(&segment);
         let Some(nonce) = getrandom::u32().ok().and_then(NonZeroU32::new) else { return false };

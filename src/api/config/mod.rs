@@ -1151,6 +1151,7 @@ mod tests {
                 snapshot_every: 10_000,
                 snapshot_pause_us: 1_000_000,
                 snapshot_every_bytes: None,
+                has_long_log: true,
                 tick_us: None,
                 socket_buffer_bytes: 4 << 20,
                 busy_poll_us: 100,

@@ -44,6 +44,8 @@ pub(crate) struct ValidatedConfig {
     /// Maximum size of the entries between snapshots, in bytes. `None`: it depends on the size of
     /// the state.
     pub(crate) snapshot_every_bytes: Option<u64>,
+    /// Whether neither `snapshot_every` nor `snapshot_every_bytes` is set.
+    pub(crate) has_long_log: bool,
     /// Interval between ticks, in microseconds. `None`: there are none.
     pub(crate) tick_us: Option<u64>,
     /// Interval between comparisons of the states, in microseconds. `None`: only on request.

@@ -157,6 +157,7 @@ pub(super) fn validate(
         snapshot_every,
         snapshot_pause_us: if keys.contains_key("snapshot_every") { 0 } else { 1_000_000 },
         snapshot_every_bytes,
+        has_long_log: !keys.contains_key("snapshot_every") && snapshot_every_bytes.is_none(),
         tick_us: tick_ms.map(|interval_ms| interval_ms * 1000),
         compare_every_us: compare_every_ms.map(|interval_ms| interval_ms * 1000),
         accept_skipped_until,

@@ -32,12 +32,13 @@ impl StartCheck {
     ) -> Option<StartCheck> {
         let log = cluster.raft().log();
         let restored = cluster.raft().snapshots().latest_index().max(contained);
-        let mut entries = log.from(restored.min(log.last_index()).next());
-        let (first_command, _) = entries.find(|(_, entry)| match &entry.payload {
-            Payload::Client(bytes) => operation::session_and_seq(bytes).is_some(),
-            Payload::Internal(_) => false,
-        })?;
         let last_replayed = log.last_index();
+        let may_be_command = |index: &Index| match log.entry(*index).map(|entry| &entry.payload) {
+            Some(Payload::Client(bytes)) => operation::session_and_seq(bytes).is_some(),
+            Some(Payload::Internal(_)) => false,
+            None => true,
+        };
+        let first_command = (restored.0 + 1..=last_replayed.0).map(Index).find(may_be_command)?;
         Some(StartCheck {
             first_command,
             last_replayed,

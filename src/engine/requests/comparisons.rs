@@ -217,7 +217,7 @@ impl<T> Comparisons<T> {
     }
 
     /// Returns the first entry after `before` up to `last` at which a job must end. These entries are
-    /// committed. The state is hashed at the start of the newest comparison, and each of its later entries
+    /// committed, and need no read. The state is hashed at the start of the newest comparison, and each of its later entries
     /// may show that the state is wrong.
     pub(in crate::engine) fn next_stop(
         &mut self,
@@ -225,7 +225,8 @@ impl<T> Comparisons<T> {
         before: Index,
         last: Index,
     ) -> Option<Index> {
-        let entries = log.from(self.searched.max(before).next());
+        let from = self.searched.max(before).next();
+        let entries = (from.0..).map(Index).zip(log.loaded_from(from));
         for (index, entry) in entries.take_while(|(index, _)| *index <= last) {
             if let Payload::Client(bytes) = &entry.payload
                 && let Some(step) = ComparisonStep::decode(bytes)

@@ -1,4 +1,4 @@
-//! The log in memory.
+//! The log, as far as it is in memory.
 //!
 //! A compacted log starts after its *base*: a snapshot has replaced the entries up to there (Raft
 //! §7). The log still knows the index and term of the base entry, so that the entry after it can be
@@ -8,10 +8,20 @@
 //! compaction does not reach beyond the end. The caller decides which entries may be removed: it
 //! never truncates committed entries, and compacts only entries that a durable snapshot covers.
 //!
-//! Compacted entries are freed gradually. Freeing them at once would delay the node. The allocator
+//! A log on disk *evicts* its older entries from the memory. They are then *stored*: the log knows their
+//! terms and their approximate sizes, and keeps the internal ones (`stored`).
+//!
+//! ```text
+//!   base_index        stored_end        last_index
+//!       │ stored          │ in memory       │
+//! ```
+//!
+//! Compacted and evicted entries are freed gradually. Freeing them at once would delay the node. The allocator
 //! would also return their memory to the operating system, and the next entries would cause page
 //! faults. So each new entry frees about as many bytes as it has, and flushes free the rest.
 
+mod stored;
+pub mod terms;
 mod totals;
 
 use std::collections::{VecDeque, vec_deque};
@@ -20,16 +30,20 @@ use crate::types::ids::{Index, Term, Time};
 use crate::types::internal_entry::InternalEntry;
 use crate::types::log_entry::LogEntry;
 
+use self::stored::StoredEntries;
+use self::terms::TermIndex;
 use self::totals::{PrefixSums, Totals};
 
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// Index and term of the last compacted entry; both are 0 until the log is compacted.
-    base_index: Index,
-    base_term: Term,
-    /// Starts with compacted entries that are not freed yet.
+    /// They start with the base. Its index and its term are 0 until the log is compacted.
+    terms: TermIndex,
+    /// The last entry that is compacted or stored.
+    stored_end: Index,
+    stored: StoredEntries,
+    /// Starts with compacted and evicted entries that are not freed yet.
     entries: VecDeque<LogEntry>,
-    /// Number of compacted entries at the start of `entries`.
+    /// Number of these entries.
     unfreed: usize,
     sums: PrefixSums,
     /// The time of the last step of `free_compacted_step`.
@@ -44,6 +58,8 @@ pub struct LogPosition {
     offset: u64,
 }
 
+/// A log on disk keeps applied entries of this size in memory, in bytes.
+pub const LOG_MEMORY_BYTES: usize = 16 << 20;
 /// The buffer of the log does not shrink below this capacity.
 const MIN_CAPACITY: usize = 4096;
 /// One step frees 1/64 of the compacted entries.
@@ -63,31 +79,36 @@ impl Log {
 
     /// Creates a log that starts after this entry, which a snapshot covers.
     pub fn with_base(index: Index, term: Term) -> Log {
-        Log { base_index: index, base_term: term, ..Log::default() }
+        Log { terms: TermIndex::with_base(index, term), stored_end: index, ..Log::default() }
     }
 
     /// Returns the index of the last compacted entry, or 0 if there is none.
     pub fn base_index(&self) -> Index {
-        self.base_index
+        self.terms.base().0
     }
 
     pub fn base_term(&self) -> Term {
-        self.base_term
+        self.terms.base().1
     }
 
     /// Returns the index of the last entry, or 0 if there is none.
+    #[inline]
     pub fn last_index(&self) -> Index {
-        Index(self.base_index.0 + self.len() as u64)
+        Index(self.stored_end.0 + self.len() as u64)
     }
 
+    /// Returns the number of entries after the stored ones.
     fn len(&self) -> usize {
         self.entries.len() - self.unfreed
     }
 
     /// Returns the term of the last entry, or 0 if there is none.
     pub fn last_term(&self) -> Term {
-        let last = self.entries.back().filter(|_| self.unfreed < self.entries.len());
-        last.map_or(self.base_term, |entry| entry.term)
+        self.terms.last().1
+    }
+
+    pub fn terms(&self) -> &TermIndex {
+        &self.terms
     }
 
     /// Returns whether the log has no entries, not even compacted ones.
@@ -97,32 +118,49 @@ impl Log {
 
     /// Returns the term of the entry at `index`. Returns `None` before the base and after the end.
     pub fn term_at(&self, index: Index) -> Option<Term> {
-        if index == self.base_index {
-            return Some(self.base_term);
-        }
-        self.entry(index).map(|entry| entry.term)
+        self.terms.term_at(index)
     }
 
+    /// Returns whether the log has this entry, in memory or stored.
+    pub fn contains(&self, index: Index) -> bool {
+        self.base_index() < index && index <= self.last_index()
+    }
+
+    /// Returns the entry at `index`, unless it is a stored command.
     pub fn entry(&self, index: Index) -> Option<&LogEntry> {
-        let position = usize::try_from(index.0.checked_sub(self.base_index.0 + 1)?).ok()?;
-        self.entries.get(self.unfreed.checked_add(position)?)
+        if index <= self.stored_end {
+            let (found, entry) = self.stored.internal_from(index).next()?;
+            return (found == index).then_some(entry);
+        }
+        self.loaded_from(index).next()
     }
 
-    /// Returns the entries from `from` to the end, with their indexes.
+    /// Returns the entries from `from` to the end, with their indexes. Panics if one of them is stored.
     pub fn from(&self, from: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
-        let from = from.0.max(self.base_index.0 + 1);
-        let skipped = (from - self.base_index.0 - 1).min(self.len() as u64) as usize;
-        (from..).map(Index).zip(self.entries.range(self.unfreed + skipped..))
+        let from = from.max(self.base_index().next());
+        assert!(from > self.stored_end, "entry {from} is not in memory");
+        (from.0..).map(Index).zip(self.loaded_from(from))
     }
 
-    /// Returns `count` entries from this index on. Panics unless the log contains all of them.
-    pub fn range(&self, from: Index, count: usize) -> vec_deque::Iter<'_, LogEntry> {
-        let start = self.unfreed + (from.0 - self.base_index.0 - 1) as usize;
-        self.entries.range(start..start + count)
+    /// Like `from`, but skips the stored entries.
+    pub fn recent_from(&self, from: Index) -> impl Iterator<Item = (Index, &LogEntry)> {
+        self.from(from.max(self.stored_end.next()))
+    }
+
+    /// Returns the next entries from this index on, as far as they need no read. There are none up to the base.
+    #[inline]
+    pub fn loaded_from(&self, from: Index) -> vec_deque::Iter<'_, LogEntry> {
+        match from.0.checked_sub(self.stored_end.0 + 1) {
+            Some(skipped) => {
+                self.entries.range(self.unfreed + skipped.min(self.len() as u64) as usize..)
+            }
+            None if from > self.base_index() => self.stored.loaded_from(from),
+            None => vec_deque::Iter::default(),
+        }
     }
 
     /// Returns the totals of the entries after `before` up to `last`, in constant time. Compacted
-    /// and missing entries do not count.
+    /// and missing entries do not count. Among the stored entries, both ends can be 32 entries too late.
     pub fn totals(&self, before: Index, last: Index) -> Totals {
         if last <= before { Totals::default() } else { self.sum_to(last) - self.sum_to(before) }
     }
@@ -145,20 +183,23 @@ impl Log {
 
     /// Returns the prefix sum up to `index`, which is clamped to the base and the end.
     fn sum_to(&self, index: Index) -> Totals {
-        let (index, end) = (index.max(self.base_index), self.last_index());
+        let (index, end) = (index.max(self.base_index()), self.last_index());
         if index >= end {
             return self.sums.last();
         }
-        let next = self.sums.next_after(self.base_index, index);
+        let next = self.sums.next_after(self.base_index(), index);
         let (next, sum) = next.unwrap_or((end, self.sums.last()));
-        sum - Totals::of_all(self.range(index.next(), (next.0 - index.0) as usize))
+        if index < self.stored_end {
+            return if next <= self.stored_end { sum } else { self.sum_to(self.stored_end) };
+        }
+        sum - Totals::of_all(self.loaded_from(index.next()).take((next.0 - index.0) as usize))
     }
 
     /// Returns the lowest index such that the entries after it up to `last` have at most
     /// `max_bytes`. The result is not below the base, and `last` must not be either.
     pub fn index_within_bytes(&self, last: Index, max_bytes: usize) -> Index {
         let min_offset = self.position_after(last).offset.saturating_sub(max_bytes as u64);
-        let (mut low, mut high) = (self.base_index, last);
+        let (mut low, mut high) = (self.base_index(), last);
         while low < high {
             let middle = Index(low.0.midpoint(high.0));
             if self.position_after(middle).offset < min_offset {
@@ -177,8 +218,22 @@ impl Log {
         before: Index,
         last: Index,
     ) -> impl Iterator<Item = (Index, &InternalEntry)> {
-        self.from(before.next())
+        let stored = self.stored.internal_from(before.next()).take_while(move |it| it.0 <= last);
+        let recent = self.recent_internal_entries(before, last);
+        stored
+            .chain(recent)
             .filter_map(|(index, entry)| Some((index, entry.payload.as_internal()?)))
+    }
+
+    /// Like `internal_entries`, but skips the stored entries.
+    fn recent_internal_entries(
+        &self,
+        before: Index,
+        last: Index,
+    ) -> impl Iterator<Item = (Index, &LogEntry)> {
+        let before = before.max(self.stored_end);
+        self.from(before.next())
+            .filter(|(_, entry)| entry.payload.as_internal().is_some())
             .take(self.totals(before, last).internal_count as usize)
     }
 
@@ -203,10 +258,10 @@ impl Log {
     #[inline(always)]
     fn prepare_append(&mut self, entries: &[LogEntry]) -> Index {
         let end = self.end();
-        let (mut index, mut term) = (end.index, self.last_term());
+        let mut index = end.index;
         for entry in entries {
-            assert!(entry.term >= term, "an entry of term {} after one of term {term}", entry.term);
-            (index, term) = (index.next(), entry.term);
+            index = index.next();
+            self.terms.push(entry.term);
             self.sums.push(index, entry);
         }
         self.free_compacted(self.bytes_after(end));
@@ -215,29 +270,71 @@ impl Log {
 
     /// Removes the entries from `from` to the end.
     pub fn truncate_from(&mut self, from: Index) {
-        assert!(
-            from > self.base_index,
-            "truncation from {from} reaches into the base at {}",
-            self.base_index
-        );
-        let keep = (from.0 - self.base_index.0 - 1).min(self.len() as u64);
-        let last = Index(self.base_index.0 + keep);
-        self.sums.truncate_after(self.base_index, last, self.sum_to(last));
-        self.entries.truncate(self.unfreed + keep as usize);
+        let base = self.base_index();
+        assert!(from > base, "truncation from {from} reaches into the base at {base}");
+        let last = from.previous().min(self.last_index());
+        self.sums.truncate_after(base, last, self.sum_to(last));
+        self.terms.truncate_after(last);
+        self.stored.truncate_after(last);
+        self.stored_end = self.stored_end.min(last);
+        self.entries.truncate(self.unfreed + (last.0 - self.stored_end.0) as usize);
     }
 
     /// Removes the entries up to `index`, which becomes the base.
     pub fn compact_to(&mut self, index: Index) {
         assert!(index <= self.last_index(), "compaction to {index} of {}", self.last_index());
-        let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
-        let last = (self.last_term(), self.last_index());
-        self.sums.compact_to(self.base_index, index);
-        self.unfreed += (index.0 - self.base_index.0) as usize;
-        (self.base_index, self.base_term) = (index, term);
+        if index <= self.base_index() {
+            return;
+        }
+        let last = self.terms.last();
+        self.sums.compact_to(self.base_index(), index);
+        self.terms.remove_before(index);
+        self.stored.compact_to(index);
+        self.forget_until(index);
         assert!(
-            (self.last_term(), self.last_index()) == last,
+            (self.last_index(), self.last_term()) == last,
             "a compaction moved the end of the log"
         );
+    }
+
+    /// Lets the entries in memory start after this one, unless they start later.
+    fn forget_until(&mut self, index: Index) {
+        self.unfreed += index.0.saturating_sub(self.stored_end.0) as usize;
+        self.stored_end = self.stored_end.max(index);
+    }
+
+    /// Evicts the oldest entries if those up to `last` take more than `kept_bytes`. The disk must have them.
+    pub fn evict(&mut self, last: Index, kept_bytes: usize) {
+        // The slack makes evictions rare.
+        let max_bytes = kept_bytes.saturating_add(kept_bytes / 8) as u64;
+        if last <= self.stored_end || self.totals(self.stored_end, last).size_bytes <= max_bytes {
+            return;
+        }
+        let end = self.index_within_bytes(last, kept_bytes);
+        let internal = self.recent_internal_entries(self.stored_end, end);
+        for (index, entry) in Vec::from_iter(internal.map(|(index, it)| (index, it.clone()))) {
+            self.stored.push_internal(index, entry);
+        }
+        self.forget_until(end);
+    }
+
+    pub fn has_stored(&self) -> bool {
+        self.stored_end > self.base_index()
+    }
+
+    /// Returns whether the log has this entry, but `loaded_from` does not return it.
+    pub fn needs_read(&self, index: Index) -> bool {
+        index <= self.stored_end && self.contains(index) && self.loaded_from(index).len() == 0
+    }
+
+    /// Keeps entries that were read from the disk for a while, as far as they still belong to this log.
+    pub fn add_read_entries(&mut self, from: Index, mut entries: Vec<LogEntry>) {
+        let indexes = (from.0..=self.stored_end.0).map(Index).zip(&entries);
+        let count = indexes.take_while(|(index, it)| self.term_at(*index) == Some(it.term)).count();
+        entries.truncate(count);
+        if count > 0 {
+            self.stored.add_block(from, entries);
+        }
     }
 
     /// Frees some of the compacted entries, at most once per `STEP_INTERVAL_US`. A single step is
@@ -289,20 +386,11 @@ impl Log {
     /// §5.3). Returns the base if no entry after it has such a term. Below the base the terms are
     /// unknown, so `index` and `term` are returned unchanged.
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> (Index, Term) {
-        if index < self.base_index {
+        if index < self.base_index() {
             return (index, term);
         }
-        let within = self.last_index().min(index).0.saturating_sub(self.base_index.0) as usize;
-        // Compacted entries that are not freed yet are subtracted from this count.
-        let count = self.entries.partition_point(|entry| entry.term <= term);
-        let count = count.saturating_sub(self.unfreed).min(within);
-        match count.checked_sub(1) {
-            Some(position) => (
-                Index(self.base_index.0 + count as u64),
-                self.entries[self.unfreed + position].term,
-            ),
-            None => (self.base_index, self.base_term),
-        }
+        let found = self.terms.last_up_to(term).map_or(self.base_index(), |last| last.min(index));
+        (found, self.term_at(found).expect("an entry of this log"))
     }
 }
 
@@ -318,7 +406,7 @@ mod tests {
 
     impl Log {
         fn base(&self) -> (Index, Term) {
-            (self.base_index, self.base_term)
+            self.terms.base()
         }
     }
 
@@ -380,6 +468,49 @@ mod tests {
                 assert_eq!(log.bytes_after(position), bytes.sum::<usize>());
                 check_sums(&log, Index(0), index);
                 check_sums(&log, index, Index(index.0 + count));
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_log_that_evicts_equals_one_that_keeps_all_entries(
+            changes in vec((0..6, 0..100_u64, 0..100_u64), 0..40),
+        ) {
+            let (mut full, mut lean) = (Log::new(), Log::new());
+            let mut term = Term(1);
+            for (kind, first, count) in changes {
+                let index = Index(full.base_index().0 + first).min(full.last_index());
+                let position = lean.position_after(index);
+                let rest = Vec::from_iter(full.from(index.next()).map(|(_, it)| it.clone()));
+                for log in [&mut full, &mut lean] {
+                    let new = (first..first + count).map(|it| LogEntry { term, ..mixed_entry(it) });
+                    match kind {
+                        0 => log.truncate_from(index.next()),
+                        1 => log.compact_to(index),
+                        2 | 3 => log.extend(new.collect()),
+                        _ => {}
+                    }
+                }
+                if kind == 4 {
+                    lean.evict(index, count as usize);
+                }
+                // After a truncation, this read is late.
+                lean.add_read_entries(index.next(), rest);
+                term = Term(term.0 + u64::from(kind == 0));
+
+                assert!(lean.bytes_after(position) <= lean.sums.last().size_bytes as usize);
+                let last = full.last_index();
+                assert_eq!((lean.base(), lean.last_index()), (full.base(), last));
+                assert!(lean.internal_entries(index, last).eq(full.internal_entries(index, last)));
+                for at in (0..=last.0 + 1).map(Index) {
+                    assert_eq!(lean.term_at(at), full.term_at(at));
+                    assert!(lean.sum_to(at).size_bytes <= lean.sum_to(at.next()).size_bytes);
+                    let loaded = lean.loaded_from(at);
+                    assert_eq!(loaded.len() == 0 && full.contains(at), lean.needs_read(at));
+                    assert!(loaded.clone().take(3).eq(full.loaded_from(at).take(loaded.len().min(3))));
+                    assert!(loaded.len() <= full.loaded_from(at).len());
+                }
             }
         }
     }

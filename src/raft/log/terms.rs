@@ -1,47 +1,57 @@
-//! The terms of the log entries. The writer keeps them instead of the entries, because each record
-//! that changes the log contains the term of the entry before the change.
+//! The terms of the entries of a log, without the entries.
 
 use std::collections::VecDeque;
 
-use crate::raft::log::Log;
 use crate::types::ids::{Index, Term};
 
 /// The terms of the log, stored as runs of equal terms.
 #[derive(Clone, Debug)]
-pub(super) struct TermIndex {
+pub struct TermIndex {
     /// The first index and the term of each run. The first run starts at the base of the log. Terms
     /// before it are unknown.
     term_runs: VecDeque<(Index, Term)>,
     last_index: Index,
 }
 
+impl Default for TermIndex {
+    fn default() -> TermIndex {
+        TermIndex::with_base(Index(0), Term(0))
+    }
+}
+
 impl TermIndex {
     /// Creates the terms of a log that ends with this entry.
-    pub(super) fn with_base(index: Index, term: Term) -> TermIndex {
+    pub fn with_base(index: Index, term: Term) -> TermIndex {
         TermIndex { term_runs: VecDeque::from([(index, term)]), last_index: index }
     }
 
-    pub(super) fn from_log(log: &Log) -> TermIndex {
-        let mut terms = TermIndex::with_base(log.base_index(), log.base_term());
-        for (_, entry) in log.from(log.base_index().next()) {
-            terms.push(entry.term);
-        }
-        terms
+    /// Returns the first entry whose term is known.
+    #[inline]
+    pub fn base(&self) -> (Index, Term) {
+        *self.term_runs.front().expect("the base has a run")
     }
 
-    pub(super) fn last(&self) -> (Index, Term) {
+    #[inline]
+    pub fn last(&self) -> (Index, Term) {
         let (_, term) = self.term_runs.back().expect("the base has a run");
         (self.last_index, *term)
     }
 
     /// Returns the term of an entry, or `None` if it is unknown.
-    pub(super) fn term_at(&self, index: Index) -> Option<Term> {
+    pub fn term_at(&self, index: Index) -> Option<Term> {
         let run = self.term_runs.partition_point(|(first, _)| *first <= index).checked_sub(1)?;
         (index <= self.last_index).then(|| self.term_runs[run].1)
     }
 
+    /// Returns the last index whose term is at most `term`, or `None` if even the base has a higher one.
+    pub fn last_up_to(&self, term: Term) -> Option<Index> {
+        let higher = self.term_runs.partition_point(|(_, it)| *it <= term);
+        let end = self.term_runs.get(higher).map_or(self.last_index.next(), |(first, _)| *first);
+        (higher > 0).then(|| end.previous())
+    }
+
     /// Truncates the log after `prev_index` and returns the term of that entry.
-    pub(super) fn truncate_after(&mut self, prev_index: Index) -> Term {
+    pub fn truncate_after(&mut self, prev_index: Index) -> Term {
         let Some(term) = self.term_at(prev_index) else {
             let base = self.term_runs.front().map_or(Index(0), |(index, _)| *index);
             let last = self.last_index;
@@ -54,16 +64,17 @@ impl TermIndex {
         term
     }
 
-    pub(super) fn push(&mut self, term: Term) {
+    #[inline]
+    pub fn push(&mut self, term: Term) {
         let (last_index, last_term) = self.last();
-        assert!(term >= last_term, "an entry of term {term} follows one of term {last_term}");
+        assert!(term >= last_term, "an entry of term {term} after one of term {last_term}");
         self.last_index = last_index.next();
         if term > last_term {
             self.term_runs.push_back((self.last_index, term));
         }
     }
 
-    pub(super) fn remove_before(&mut self, base: Index) {
+    pub fn remove_before(&mut self, base: Index) {
         let Some(term) = self.term_at(base) else { return };
         while self.term_runs.front().is_some_and(|(first, _)| *first <= base) {
             self.term_runs.pop_front();

@@ -50,7 +50,7 @@ impl ClusterHistory {
         }
         let Some(cluster_id) = cluster.raft().hard_state().cluster else { return Ok(()) };
         let from = if thorough { 0 } else { same as u64 };
-        for (index, entry) in cluster.raft().log().from(Index(from + 1)) {
+        for (index, entry) in cluster.raft().log().recent_from(Index(from + 1)) {
             let prev_term = cluster.raft().log().term_at(index.previous()).unwrap_or_default();
             let key = (cluster_id, index, entry.term);
             let Some((prev, payload)) = self.entries.get(&key) else {
@@ -87,9 +87,14 @@ impl ClusterHistory {
         let term = led.filter(|_| !leads).map_or(cluster.raft().term(), |mirror| mirror.hard.term);
         let committed = self.committed.entry(cluster_id).or_default();
         let known = committed.len();
-        let new =
-            cluster.raft().log().from(was.next()).take_while(|(index, _)| *index <= commit_index);
-        for (index, entry) in new {
+        let log = cluster.raft().log();
+        for index in (was.max(log.base_index()).0 + 1..=commit_index.0).map(Index) {
+            // `check_log` has seen a stored entry while it was in memory.
+            let stored = || {
+                let term = log.term_at(index).expect("a committed entry");
+                LogEntry { term, payload: self.entries[&(cluster_id, index, term)].1.clone() }
+            };
+            let entry = &log.entry(index).cloned().unwrap_or_else(stored);
             match committed.get(index.0 as usize - 1) {
                 Some((first, _)) => ensure(&STATE_MACHINE_SAFETY, first == entry, || {
                     format!("{first:?} and {entry:?} are committed at {index}")
@@ -170,8 +175,9 @@ pub(super) fn same_prefix(was: &[Term], log: &Log, thorough: bool) -> usize {
         return 0;
     }
     if thorough {
-        let equal = was[base..].iter().zip(log.from(Index(1)));
-        return base + equal.take_while(|(term, (_, entry))| **term == entry.term).count();
+        let equal = was[base..].iter().zip((base as u64 + 1..).map(Index));
+        return base
+            + equal.take_while(|(term, index)| log.term_at(*index) == Some(**term)).count();
     }
     let mut same = was.len().min(log.last_index().0 as usize);
     while same > base && log.term_at(Index(same as u64)) != Some(was[same - 1]) {
@@ -190,10 +196,12 @@ fn check_completeness(
     }
     for (position, (entry, term)) in committed.iter().enumerate().skip(from) {
         let index = Index(position as u64 + 1);
-        let is_compacted = index <= cluster.raft().log().base_index();
+        let log = cluster.raft().log();
+        let is_compacted = index <= log.base_index();
         let is_complete = is_compacted
             || *term >= cluster.raft().term()
-            || cluster.raft().log().entry(index) == Some(entry);
+            || log.term_at(index) == Some(entry.term)
+                && log.entry(index).is_none_or(|it| it == entry);
         ensure(&LEADER_COMPLETENESS, is_complete, || {
             format!(
                 "the leader of term {} lacks {index}, committed in term {term}",

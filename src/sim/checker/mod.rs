@@ -402,8 +402,8 @@ impl ClusterHistory {
             mirror.terms.extend(committed.iter().take(base).map(|(entry, _)| entry.term));
         }
         mirror.terms.truncate(same.max(base));
-        let new = cluster.raft().log().from(Index(same.max(base) as u64 + 1));
-        mirror.terms.extend(new.map(|(_, entry)| entry.term));
+        let new = (same.max(base) as u64 + 1..).map(Index);
+        mirror.terms.extend(new.map_while(|index| cluster.raft().log().term_at(index)));
         mirror.role = cluster.raft().role();
         mirror.commit_index = cluster.raft().commit_index();
         if mirror.hard != *cluster.raft().hard_state() {

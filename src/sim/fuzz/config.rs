@@ -142,6 +142,7 @@ fn check_rules(settings: &ValidatedConfig) {
         snapshot_every,
         snapshot_pause_us: _,
         snapshot_every_bytes: _,
+        has_long_log: _,
         socket_buffer_bytes: _,
         busy_poll_us: _,
         inline_apply_us: _,

@@ -43,8 +43,9 @@ impl SimWorld {
         if self.disk(node_index).is_full() && self.rng.permille(500) {
             self.disk(node_index).set_full(false);
         }
+        let memory_bytes = self.scenario.log_memory_bytes();
         let (disk, image) = self.disk_and_image(node_index);
-        let started = disk.start(&name, node_id, image);
+        let started = disk.start(&name, node_id, memory_bytes, image);
         match started.map_err(|broken| self.violation(Some(node_index), broken))? {
             Ok(saved) => Ok(Some(saved)),
             Err(error) => {
@@ -79,6 +80,18 @@ impl SimWorld {
         Ok(())
     }
 
+    /// Reads the log. Truncations and trims may have changed it since the request.
+    pub(super) fn on_read_due(&mut self, node_index: usize) -> StepResult {
+        let (now, node_id) = (self.now, self.nodes[node_index].node_id);
+        let Some(running) = &mut self.nodes[node_index].running else { return Ok(()) };
+        let Some(from) = running.pending_read.take() else { return Ok(()) };
+        match self.env.disks.get_mut(&node_id).expect("each log has a disk").read(from) {
+            Ok(entries) => _ = running.enqueue(NodeEvent::EntriesRead(entries), now),
+            Err(error) => return self.on_disk_failure(node_index, &error),
+        }
+        Ok(())
+    }
+
     pub(super) fn on_snapshot_saved(&mut self, node_index: usize) -> StepResult {
         let (now, node_id) = (self.now, self.nodes[node_index].node_id);
         let Some(running) = &mut self.nodes[node_index].running else { return Ok(()) };
@@ -93,6 +106,9 @@ impl SimWorld {
         // A real node has one thread for all this work, so it reports earlier parts first.
         running.report_parts(now);
         running.enqueue(NodeEvent::Saved, now);
+        if let Some(bytes) = self.env.scenario.free_disk_bytes() {
+            running.enqueue(NodeEvent::FreeDisk(if disk.is_full() { 0 } else { bytes }), now);
+        }
         Ok(())
     }
 

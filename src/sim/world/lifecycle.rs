@@ -164,6 +164,8 @@ impl SimWorld {
             tick_us: self.scenario.tick_us,
             comparison_delay_us: Some(self.scenario.comparison_delay_us()),
             snapshot_part_bytes: 1_000,
+            log_memory_bytes: self.scenario.log_memory_bytes(),
+            has_long_log: self.scenario.free_disk_bytes().is_some(),
             persistence: if self.scenario.disks { Persistence::Disk } else { Persistence::Memory },
             secrets: self.scenario.secrets(self.nodes[node_index].starts),
             ..defaults

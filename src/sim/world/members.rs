@@ -40,7 +40,7 @@ fn logged_memberships(world: &SimWorld) -> Vec<Membership> {
         let uncommitted = indexes.zip(payloads).filter(|(index, _)| *index > end);
         memberships.extend(uncommitted.filter_map(|(_, payload)| membership_in(payload)).cloned());
         if let Some(running) = &node.running {
-            let log = running.engine.cluster().raft().log().from(end.next());
+            let log = running.engine.cluster().raft().log().recent_from(end.next());
             memberships.extend(log.filter_map(|(_, entry)| membership_in(&entry.payload)).cloned());
         }
     }

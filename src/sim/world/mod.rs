@@ -76,6 +76,8 @@ pub(crate) enum WorldEvent {
 pub(crate) enum NodeWork {
     /// Writes to the log.
     Writes,
+    /// Reading the log.
+    Read,
     /// Saving a snapshot.
     Snapshot,
     /// Reading and storing parts of snapshots.
@@ -394,6 +396,7 @@ impl SimWorld {
         }
         match work {
             NodeWork::Writes => self.on_writes_done(node_index),
+            NodeWork::Read => self.on_read_due(node_index),
             NodeWork::Snapshot => self.on_snapshot_saved(node_index),
             NodeWork::SnapshotParts => {
                 let now = self.now;
@@ -438,7 +441,13 @@ impl SimWorld {
         for running in self.nodes.iter_mut().filter_map(|node| node.running.as_mut()) {
             running.pending_writes.iter_mut().for_each(|(due, _)| *due = self.now);
         }
-        for work in [NodeWork::Writes, NodeWork::Snapshot, NodeWork::SnapshotParts, NodeWork::Job] {
+        for work in [
+            NodeWork::Writes,
+            NodeWork::Read,
+            NodeWork::Snapshot,
+            NodeWork::SnapshotParts,
+            NodeWork::Job,
+        ] {
             (0..self.nodes.len()).for_each(|node| self.schedule_work(self.now, node, work));
         }
     }

@@ -131,6 +131,13 @@ impl SimWorld {
             running.pending_writes.push_back((due, record));
             self.schedule_work(due, node_index, NodeWork::Writes);
         }
+        if let Some(from) = output.read.take()
+            && let Some(running) = &mut self.nodes[node_index].running
+        {
+            running.pending_read = Some(from);
+            let due = self.now + self.rng.micros(self.faults.max_write);
+            self.schedule_work(due, node_index, NodeWork::Read);
+        }
         self.handle_snapshots(node_index, output)?;
         // If the disk has failed in the meantime, the node has already stopped and must not crash
         // as well.

@@ -186,7 +186,8 @@ fn crash(world: &mut SimWorld, node: usize) -> PersistedState {
     let disk = world.env.disks.get_mut(node_id).expect("each log has a disk");
     let image = world.disk_images.get_mut(node_id).expect("each log has a disk");
     disk.clear_faults();
-    let started = disk.start(name, *node_id, image).expect("the recovered state is possible");
+    let started =
+        disk.start(name, *node_id, usize::MAX, image).expect("the recovered state is possible");
     let state = started.expect("the disk is not full");
     assert_eq!(state.log.base_index(), Index(0), "node{node} has compacted its log");
     PersistedState { snapshot: None, ..state }
@@ -205,7 +206,7 @@ fn install(world: &mut SimWorld, node: usize, state: &PersistedState) {
         install: None,
     };
     let (mut disk, mut image) = (SimDisk::new(), DiskImage::default());
-    let started = disk.start(&world.nodes[node].name, *node_id, &mut image);
+    let started = disk.start(&world.nodes[node].name, *node_id, usize::MAX, &mut image);
     started.expect("the disk is empty").expect("the disk is not full");
     disk.write(std::slice::from_ref(&write)).expect("the disk has no faults");
     disk.stop();

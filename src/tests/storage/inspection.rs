@@ -250,7 +250,7 @@ fn a_log_can_be_read_although_the_node_keeps_starting_new_segments() {
     };
     start_segment("log-1").unwrap();
     let node = BusyNode { files: &files, before_open: RefCell::new(start_segment) };
-    let recovered = recovery::read_running(&node);
+    let recovered = recovery::read_running(&node, recovery::Loaded::NEWEST);
     assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(1));
     assert!(files.list().unwrap().len() > 3, "the node has started no segment");
 }
@@ -271,7 +271,7 @@ fn a_log_can_be_read_although_the_node_disturbs_two_attempts() {
         Ok(())
     };
     let node = BusyNode { files: &files, before_open: RefCell::new(disturb) };
-    let recovered = recovery::read_running(&node);
+    let recovered = recovery::read_running(&node, recovery::Loaded::NEWEST);
     assert_eq!(recovered.unwrap().unwrap().saved.log.last_index(), Index(2));
     assert!(files.content("log-1").is_none(), "the node has removed no segment");
 }
@@ -287,7 +287,7 @@ fn a_log_that_changes_during_all_attempts_is_not_reported_as_damaged() {
         Ok(())
     };
     let node = BusyNode { files: &files, before_open: RefCell::new(start_segment) };
-    let error = recovery::read_running(&node).map(drop).unwrap_err();
+    let error = recovery::read_running(&node, recovery::Loaded::NEWEST).map(drop).unwrap_err();
     assert!(matches!(error, StorageError::Io { .. }), "{error}");
 }
 
@@ -361,7 +361,10 @@ impl ReadFiles for AppendingNode {
 #[test]
 fn a_node_that_appends_during_each_read_is_not_called_damaged() {
     let node = AppendingNode::new();
-    assert_eq!(recovery::read_running(&node).unwrap().unwrap().saved.hard, hard(3, 7));
+    assert_eq!(
+        recovery::read_running(&node, recovery::Loaded::NEWEST).unwrap().unwrap().saved.hard,
+        hard(3, 7)
+    );
     let mut out = Vec::new();
     let could_start = describe_files(&node, &mut out).unwrap();
     let text = String::from_utf8(out).unwrap();
@@ -373,7 +376,7 @@ fn a_node_that_appends_during_each_read_is_not_called_damaged() {
 fn damage_is_reported_although_the_node_appends_during_each_read() {
     let node = AppendingNode::new();
     node.files.damage("log-1", |bytes| bytes[FRAMES_AT as usize] ^= 0x55);
-    let result = recovery::read_running(&node).map(drop);
+    let result = recovery::read_running(&node, recovery::Loaded::NEWEST).map(drop);
     assert!(matches!(result, Err(StorageError::Damaged { offset: FRAMES_AT, .. })), "{result:?}");
 }
 
@@ -381,6 +384,12 @@ fn damage_is_reported_although_the_node_appends_during_each_read() {
 #[test]
 fn a_start_fails_if_a_read_misses_a_durable_record() {
     let node = AppendingNode::new();
-    let result = recovery::read(&node, &recovery::list(&node).unwrap(), Some(NAME)).map(drop);
+    let result = recovery::read(
+        &node,
+        &recovery::list(&node).unwrap(),
+        Some(NAME),
+        recovery::Loaded::AfterSnapshot,
+    )
+    .map(drop);
     assert!(matches!(result, Err(StorageError::Damaged { .. })), "{result:?}");
 }

@@ -79,7 +79,8 @@ fn two_segments_and_a_snapshot() -> (SimFiles, Wal<SimFiles>) {
 /// Returns the state that a start would recover. Changes nothing.
 fn read(files: &SimFiles) -> Result<Option<PersistedState>, StorageError> {
     let listing = recovery::list(files)?;
-    Ok(recovery::read(files, &listing, Some(NAME))?.map(|recovered| recovered.saved))
+    Ok(recovery::read(files, &listing, Some(NAME), recovery::Loaded::AfterSnapshot)?
+        .map(|recovered| recovered.saved))
 }
 
 fn members() -> Membership {

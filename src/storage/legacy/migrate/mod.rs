@@ -58,7 +58,7 @@ pub(crate) fn is_old(dir: &Path) -> Result<bool, StorageError> {
     let listing = recovery::list(&files)?;
     if !listing.has_node {
         // Fails if the directory contains other files of a log.
-        recovery::read(&files, &listing, None)?;
+        recovery::read(&files, &listing, None, recovery::Loaded::NEWEST)?;
         return Err(StorageError::Unusable {
             file: files.describe(""),
             problem: "it contains no log".to_string(),
