@@ -4,6 +4,7 @@
 //!   --rounds N      number of rounds (default: 5)
 //!   --secs S        duration of each measurement in seconds (default: 3)
 //!   --busy S        only count the lost locks beside busy threads, for this time with each load
+//!   --outage N      only count how many of N remote clients lose a lock if all nodes pause for 2 s
 //!   --durable DIR   folder for the logs (default: the target folder)
 //! ```
 //!
@@ -14,6 +15,7 @@
 
 mod load;
 mod member;
+mod outage;
 #[path = "../speed/temp_dir.rs"]
 mod temp_dir;
 
@@ -213,6 +215,7 @@ fn main() -> Result<(), BoxError> {
         return member::run(config, name);
     }
     let (mut rounds, mut seconds, mut busy) = (5, 3.0, None);
+    let mut clients = None;
     let mut durable = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
@@ -222,6 +225,7 @@ fn main() -> Result<(), BoxError> {
             Long("rounds") => rounds = args.value()?.parse()?,
             Long("secs") => seconds = args.value()?.parse()?,
             Long("busy") => busy = Some(Duration::from_secs(args.value()?.parse()?)),
+            Long("outage") => clients = Some(args.value()?.parse()?),
             Long("durable") => durable = args.value()?.into(),
             other => return Err(other.unexpected().into()),
         }
@@ -233,6 +237,9 @@ fn main() -> Result<(), BoxError> {
     let mut cluster = Cluster::start(folder.path())?;
     if let Some(time) = busy {
         return load::beside_busy_threads(|| print_losses(&mut cluster, time));
+    }
+    if let Some(clients) = clients {
+        return outage::print(&mut cluster, clients, rounds);
     }
     print_take_overs(&mut cluster, rounds)?;
     print_writes(&mut cluster, rounds, seconds)

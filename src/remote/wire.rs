@@ -48,6 +48,8 @@ use super::call::Call;
 pub(crate) const CLIENTS: ClusterId = ClusterId(u64::MAX);
 /// Maximum number of clients of a node.
 pub(super) const MAX_CLIENTS: usize = 1_024;
+/// A node ends the session of a client that is silent for this time, in microseconds.
+pub(super) const IDLE_TIMEOUT_US: u64 = 10_000_000;
 /// A client gives up a node that is silent for two election timeouts, but not before this time, in
 /// microseconds. It waits longer after it has repeated a query or a long call.
 pub(super) const MIN_SILENCE_US: u64 = 600_000;

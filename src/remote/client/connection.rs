@@ -132,13 +132,21 @@ impl<T> NodeConnection<T> {
     }
 
     /// Processes the timeouts. Returns the reason if the connection has ended.
-    pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
+    pub(super) fn update(&mut self, now: Time) -> Option<&'static str> {
         self.link.update(now);
+        self.loss
+    }
+
+    pub(super) fn is_silent(&self, max_silence_us: u64, now: Time) -> bool {
         let overdue_us = self.overdue_us(now);
         // The first comparison avoids a visit of all calls in each iteration.
-        let is_silent =
-            overdue_us > max_silence_us && overdue_us > max_silence_us * self.silence_factor();
-        self.loss.or(is_silent.then_some("does not answer"))
+        overdue_us > max_silence_us && overdue_us > max_silence_us * self.silence_factor()
+    }
+
+    /// Forgets the pong of a silent node, and returns the unanswered calls.
+    pub(super) fn suspend(&mut self) -> Vec<Box<OpenCall<T>>> {
+        self.pong = None;
+        self.calls.withdraw(|_| true)
     }
 
     /// Returns the factor for the allowed silence. It doubles from the third attempt of a costly call on.

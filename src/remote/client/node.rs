@@ -1,10 +1,14 @@
 //! One address at which the client expects a node, and the attempts to connect to it.
+//!
+//! If a node falls silent, the client *suspends* its connection: it moves the calls, and greets the node again,
+//! but continues to ping. After a short outage, the first pong resumes the connection. A handshake takes two
+//! more round trips, and those of hundreds of clients would delay the renewals of their locks.
 
 use std::fmt;
 use std::net::SocketAddr;
 
 use crate::remote::link::{Identity, LinkSettings, Network};
-use crate::remote::wire::{Handshake, MAX_CLIENTS, Pong, Refusal};
+use crate::remote::wire::{Handshake, IDLE_TIMEOUT_US, MAX_CLIENTS, Pong, Refusal};
 use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 
@@ -37,6 +41,8 @@ pub(super) struct Node<T> {
     pub(super) called_at: Option<Time>,
     pub(super) waiting_since: Time,
     search: Search,
+    /// Exists only while `connection` does not.
+    suspended: Option<NodeConnection<T>>,
     /// See `may_have_moved`.
     doubted_since: Option<Time>,
 }
@@ -66,6 +72,7 @@ impl<T> Node<T> {
             called_at: None,
             waiting_since: Time(0),
             search: Search::default(),
+            suspended: None,
             doubted_since: None,
         }
     }
@@ -110,14 +117,23 @@ impl<T> Node<T> {
         }
     }
 
-    /// Processes a datagram if it belongs to a handshake with this node. Returns whether it is a
-    /// refusal because of too many clients.
+    /// Processes a datagram if it belongs to a handshake with this node, or to its suspended connection.
+    /// Returns whether it is a refusal because of too many clients.
     pub(super) fn on_handshake(
         &mut self,
         (datagram, to): (&mut [u8], NodeInstance),
         settings: &LinkSettings,
         now: Time,
     ) -> bool {
+        if let Some(suspended) = self.suspended.as_mut().filter(|it| it.instance == to) {
+            suspended.on_datagram(datagram, |_, _| {}, now);
+            if suspended.pong().is_some() {
+                suspended.opened_at = now;
+                self.connection = self.suspended.take();
+                self.stop_search();
+            }
+            return false;
+        }
         let greetings = &mut self.search.greetings;
         let Some(position) = greetings.iter().position(|it| it.instance() == to) else {
             return false;
@@ -170,7 +186,7 @@ impl<T> Node<T> {
             && self.connection.iter().flat_map(|it| it.calls.iter()).all(OpenCall::can_move)
     }
 
-    /// Processes the timeouts of the connection. If it has ended, returns its unanswered calls.
+    /// Processes the timeouts of the connection. If it has ended or is suspended now, returns its unanswered calls.
     pub(super) fn update(
         &mut self,
         network: &mut impl Network,
@@ -180,14 +196,24 @@ impl<T> Node<T> {
         if self.expected_name.is_none() {
             self.expected_name = self.name().map(str::to_string);
         }
-        let loss = self.connection.as_mut()?.update(max_silence_us, now);
-        let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"))?;
-        (self.search.loss, self.search.resolve_at) = (Some(loss), now.plus(PING_US));
-        self.connection.take().map(|connection| connection.close(network, now))
+        self.suspended.take_if(|it| it.update(now).is_some() || it.overdue_us(now) > IDLE_TIMEOUT_US);
+        let loss = self.connection.as_mut()?.update(now);
+        let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"));
+        let has_ended = |it: &mut NodeConnection<T>| loss.is_some() || it.is_silent(max_silence_us, now);
+        let mut connection = self.connection.take_if(has_ended)?;
+        self.search.loss = loss.or(Some("does not answer"));
+        self.search.resolve_at = now.plus(PING_US);
+        if loss.is_some() {
+            return Some(connection.close(network, now));
+        }
+        let calls = connection.suspend();
+        self.suspended = Some(connection);
+        Some(calls)
     }
 
     pub(super) fn stop_search(&mut self) {
         self.search = Search::default();
+        self.suspended = None;
     }
 
     /// Returns when `start_lookup` is due.
@@ -241,10 +267,11 @@ impl<T> Node<T> {
         if let Some(connection) = &mut self.connection {
             return connection.flush(network, is_needed, now);
         }
+        let ping_at = self.suspended.as_mut().map(|it| it.flush(network, is_needed, now));
         let silent_us = self.search.silent_since.map(|at| now.since(at));
         let interval_us = ping_interval_us(is_needed, silent_us);
         let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);
-        self.search.greetings.iter_mut().map(flush).min().unwrap_or(Time(u64::MAX))
+        self.search.greetings.iter_mut().map(flush).chain(ping_at).min().unwrap_or(Time(u64::MAX))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::api::error::RequestError;
 use crate::api::reply::RequestResult;
 use crate::remote::call::{Call, Lane, Lanes};
 use crate::remote::link::{Link, Network};
-use crate::remote::wire::{self, MAX_IN_FLIGHT, MIN_SILENCE_US, MessageKind, Pong};
+use crate::remote::wire::{self, IDLE_TIMEOUT_US, MAX_IN_FLIGHT, MIN_SILENCE_US, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::{NodeId, NodeInstance, Time};
@@ -21,9 +21,7 @@ use crate::types::limit::Limit;
 use super::result_queue::ResultQueue;
 use super::ticket::Ticket;
 
-/// A client is disconnected if it is silent for this time, in microseconds.
-const IDLE_TIMEOUT_US: u64 = 10_000_000;
-/// The same if a full node needs its place, in microseconds. An idle client sends a ping each second.
+/// Replaces `IDLE_TIMEOUT_US` if a full node needs the place of the client, in microseconds. An idle client sends a ping each second.
 const IDLE_TIMEOUT_IF_FULL_US: u64 = 3_000_000;
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
