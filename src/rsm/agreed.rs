@@ -10,13 +10,12 @@ use crate::api::error::RequestError;
 use crate::api::reply::RawReply;
 use crate::types::command_number::CommandNumber;
 use crate::types::encoding::output::Output;
-use crate::types::fingerprint::Fingerprint;
 use crate::types::ids::{Index, NodeInstance, Term};
 use crate::types::operation::Command;
 
 use super::clients::{Clients, NumberCheck};
 use super::own_sessions::{OwnSessions, SessionOutcome};
-use super::request_ids::{HashedId, RequestIds};
+use super::request_ids::{HashedId, IdFormat, RequestIds};
 use super::sessions::{SeqCheck, SessionSlot, Sessions};
 use super::value_cache::{ValueCache, ValueRef};
 use super::{ReplyLimits, StateFaults, legacy};
@@ -35,7 +34,7 @@ pub(super) struct CachedReply {
 enum CommandKey<'a> {
     /// Only its session remembers it.
     None,
-    Id(HashedId<'a>, Option<Fingerprint>),
+    Id(HashedId<'a>, IdFormat),
     Number(CommandNumber),
 }
 
@@ -287,10 +286,11 @@ impl AgreedState {
             }
             Some(first) => IdCheck::Replied(first.reply),
             None if command.since.is_some_and(|since| self.ids.is_late(since)) => IdCheck::Late,
-            None => {
+            None if legacy::keeps_id_texts(feature_level) => {
                 let fingerprint = legacy::has_fingerprints(feature_level).then(fingerprint);
-                IdCheck::New(CommandKey::Id(id, fingerprint))
+                IdCheck::New(CommandKey::Id(id, IdFormat::Text(fingerprint)))
             }
+            None => IdCheck::New(CommandKey::Id(id, IdFormat::Hash(fingerprint()))),
         }
     }
 
@@ -335,8 +335,8 @@ impl AgreedState {
         };
         match key {
             CommandKey::None => {}
-            CommandKey::Id(id, fingerprint) => {
-                self.ids.remember(id, cached, fingerprint, may_use_spare_room, &mut self.values)
+            CommandKey::Id(id, format) => {
+                self.ids.remember(id, cached, format, may_use_spare_room, &mut self.values)
             }
             CommandKey::Number(number) => self.clients.remember(number, cached, &mut self.values),
         }

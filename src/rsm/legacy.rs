@@ -47,6 +47,11 @@ pub(super) fn has_fingerprints(feature_level: u32) -> bool {
     feature_level >= 4
 }
 
+/// Returns whether a request id is stored as a text, because a member may not know its hash.
+pub(super) fn keeps_id_texts(feature_level: u32) -> bool {
+    feature_level < 6
+}
+
 /// Returns whether a log with this bootstrap record applies all commands by the current rules. Otherwise
 /// the initial state of `Shared` keeps the old rules, and its old format records this.
 pub(super) fn starts_without_old_formats(record: &Membership) -> bool {

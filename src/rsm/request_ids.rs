@@ -8,11 +8,15 @@
 //! A command needs time to reach the log, and its id may be forgotten meanwhile. So the table has
 //! spare room for half as many ids again. A command is refused if the ids that were added since it
 //! was sent fill this room (`is_late`).
+//!
+//! An id is stored as its hash of 128 bits (XXH3), so its length costs no memory. The chance that a new id
+//! has the hash of a remembered one is below 10^-33. Ids from before feature level 6 keep their text.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::hash::{BuildHasher, RandomState};
 
 use bytes::Bytes;
 use hashbrown::HashTable;
+use twox_hash::XxHash3_128;
 
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{MAX_VARINT_BYTES, Reader, put_bytes, put_varint};
@@ -31,6 +35,8 @@ const MAX_RECORD_BYTES: usize = 1 + MAX_ID_BYTES + 4 * MAX_VARINT_BYTES + FINGER
 
 /// The first byte of a record with a fingerprint. No id has this length.
 const FINGERPRINT_MARK: u8 = 0;
+/// The first bytes of a record with the hash of its id, and a fingerprint.
+const HASH_MARK: [u8; 2] = [FINGERPRINT_MARK, 0];
 
 /// The remembered request ids.
 pub(super) struct RequestIds {
@@ -43,14 +49,24 @@ pub(super) struct RequestIds {
     /// are never removed, which would take a cache miss each. The older generation is cleared when
     /// the newer one has all remembered ids. Never iterated, because the order differs between nodes.
     tables: [HashTable<(u32, Position)>; 2],
-    /// Has a random key, so that clients cannot choose ids that collide.
-    hasher: RandomState,
+    /// Random, so that clients cannot choose ids that collide in the tables.
+    table_keys: [u64; 2],
+    /// The entry of the newest id.
+    last_index: u64,
 }
 
-/// A request id with its hash, which is valid only for the `RequestIds` that has computed it.
+/// How a new id is stored. The feature level decides this.
+#[derive(Clone, Copy)]
+pub(super) enum IdFormat {
+    Hash(Fingerprint),
+    Text(Option<Fingerprint>),
+}
+
+/// A request id with its hashes. The short one is valid only for the `RequestIds` that has computed it.
 #[derive(Clone, Copy)]
 pub(super) struct HashedId<'a> {
-    id: &'a str,
+    id: &'a [u8],
+    key: u128,
     hash: u32,
 }
 
@@ -63,15 +79,26 @@ impl RequestIds {
             records: RecordQueue::default(),
             first: 0,
             tables: Default::default(),
-            hasher: RandomState::new(),
+            table_keys: [0, 1].map(|number| RandomState::new().hash_one(number)),
+            last_index: 0,
         }
     }
 
     /// Prepares an id for `find` and `remember`.
     pub fn hash<'a>(&self, id: &'a str) -> HashedId<'a> {
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(id.as_bytes());
-        HashedId { id, hash: hasher.finish() as u32 }
+        self.with_key(id.as_bytes(), XxHash3_128::oneshot(id.as_bytes()))
+    }
+
+    fn with_key<'a>(&self, id: &'a [u8], key: u128) -> HashedId<'a> {
+        let (low, high) = (key as u64 ^ self.table_keys[0], (key >> 64) as u64 ^ self.table_keys[1]);
+        let product = u128::from(low) * u128::from(high);
+        HashedId { id, key, hash: (product >> 64) as u32 ^ product as u32 }
+    }
+
+    /// Returns whether the ids need the newest format of snapshots.
+    pub fn has_hashes(&self) -> bool {
+        let newest = self.records.len().checked_sub(1).and_then(|n| self.records.nth(n));
+        newest.is_some_and(|record| record.starts_with(&HASH_MARK))
     }
 
     /// Returns the reply to the command with this id.
@@ -79,10 +106,10 @@ impl RequestIds {
         self.find_record(id).map(|record| record.reply)
     }
 
-    pub fn find_record(&self, HashedId { id, hash }: HashedId<'_>) -> Option<Record<'_>> {
+    pub fn find_record(&self, HashedId { key, hash, .. }: HashedId<'_>) -> Option<Record<'_>> {
         let record_at = |&(other_hash, position): &(u32, Position)| {
             let record = self.records.get(position).filter(|_| other_hash == hash)?;
-            Some(read_record(record)).filter(|record| record.id == id.as_bytes())
+            Some(read_record(record)).filter(|record| record.id.key() == key)
         };
         self.tables.iter().find_map(|table| table.iter_hash(widen(hash)).find_map(record_at))
     }
@@ -99,6 +126,10 @@ impl RequestIds {
     /// Returns whether an id may have been forgotten that was among the newest `max_ids` at the
     /// entry `since`, or that was added later.
     pub fn is_late(&self, since: Index) -> bool {
+        // Each id has an entry of its own.
+        if since.0.saturating_add(self.spare_ids() as u64) > self.last_index {
+            return false;
+        }
         let first_spare = self.records.len().saturating_sub(self.spare_ids());
         self.first > 0 && self.nth_reply(first_spare).is_some_and(|it| it.index.get() > since.0)
     }
@@ -108,7 +139,7 @@ impl RequestIds {
         &mut self,
         id: HashedId<'_>,
         reply: CachedReply,
-        fingerprint: Option<Fingerprint>,
+        format: IdFormat,
         may_use_spare_room: bool,
         values: &mut ValueCache,
     ) {
@@ -123,26 +154,35 @@ impl RequestIds {
             self.records.pop();
             self.first += 1;
         }
-        self.add(id, reply, fingerprint);
+        self.add(id, reply, format);
     }
 
     /// Adds an id that is not known yet.
     fn add(
         &mut self,
-        HashedId { id, hash }: HashedId<'_>,
+        HashedId { id, key, hash }: HashedId<'_>,
         reply: CachedReply,
-        fingerprint: Option<Fingerprint>,
+        format: IdFormat,
     ) {
         if self.tables[0].len() == self.max_ids + self.spare_ids() {
             self.tables.swap(0, 1);
             self.tables[0].clear();
         }
-        let position = self.records.push(MAX_RECORD_BYTES, |out| {
-            out.extend(fingerprint.is_some().then_some(FINGERPRINT_MARK));
-            put_bytes(id.as_bytes(), out);
-            put_reply(reply, out);
-            out.extend(fingerprint.into_iter().flat_map(Fingerprint::to_bytes));
+        let position = self.records.push(MAX_RECORD_BYTES, |out| match format {
+            IdFormat::Hash(fingerprint) => {
+                out.extend_from_slice(&HASH_MARK);
+                out.extend_from_slice(&key.to_le_bytes());
+                put_reply(reply, out);
+                out.extend_from_slice(&fingerprint.to_bytes());
+            }
+            IdFormat::Text(fingerprint) => {
+                out.extend(fingerprint.is_some().then_some(FINGERPRINT_MARK));
+                put_bytes(id, out);
+                put_reply(reply, out);
+                out.extend(fingerprint.into_iter().flat_map(Fingerprint::to_bytes));
+            }
         });
+        self.last_index = reply.index.get();
         self.tables[0].insert_unique(widen(hash), (hash, position), |(hash, _)| widen(*hash));
     }
 
@@ -167,21 +207,25 @@ impl RequestIds {
         ensure(ids.first <= now.saturating_sub(count as u64), || {
             format!("{count} ids from number {} on, but only {now} client entries", ids.first)
         })?;
-        let mut previous = 0;
         for _ in 0..count {
-            // The mark looks like an empty id.
+            // Each byte of a mark looks like an empty id.
             let first = reader.text()?;
             let is_marked = first.is_empty();
             let id = if is_marked { reader.text()? } else { first };
+            let key = id.is_empty().then(|| reader.array().map(u128::from_le_bytes)).transpose()?;
             let reply = take_reply(state, reader)?.ok_or(DecodeError::Malformed)?;
             let fingerprint = is_marked.then(|| Fingerprint::decode(reader)).transpose()?;
-            let index = reply.index.get();
-            let is_valid = (1..=MAX_ID_BYTES).contains(&id.len()) && previous < index;
+            let (hashed, format) = match key.zip(fingerprint) {
+                Some((key, fingerprint)) => (ids.with_key(&[], key), IdFormat::Hash(fingerprint)),
+                None => (ids.hash(id), IdFormat::Text(fingerprint)),
+            };
+            let (index, previous) = (reply.index.get(), ids.last_index);
+            let is_valid = id.len() <= MAX_ID_BYTES
+                && previous < index
+                && (key.is_some() || !ids.has_hashes());
             ensure(is_valid, || format!("id {id:?} at entry {index} after entry {previous}"))?;
-            let hashed = ids.hash(id);
             ensure(ids.find(hashed).is_none(), || format!("duplicate id {id:?}"))?;
-            ids.add(hashed, reply, fingerprint);
-            previous = index;
+            ids.add(hashed, reply, format);
         }
         Ok(ids)
     }
@@ -189,10 +233,25 @@ impl RequestIds {
 
 /// A remembered id.
 pub(super) struct Record<'a> {
-    pub id: &'a [u8],
+    pub id: StoredId<'a>,
     pub reply: CachedReply,
     /// Starts with the encoded fingerprint.
     rest: Option<&'a [u8]>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StoredId<'a> {
+    Hash(u128),
+    Text(&'a [u8]),
+}
+
+impl StoredId<'_> {
+    fn key(self) -> u128 {
+        match self {
+            StoredId::Hash(key) => key,
+            StoredId::Text(text) => XxHash3_128::oneshot(text),
+        }
+    }
 }
 
 impl Record<'_> {
@@ -207,7 +266,11 @@ impl Record<'_> {
 pub(super) fn read_record(bytes: &[u8]) -> Record<'_> {
     let marked = bytes.strip_prefix(&[FINGERPRINT_MARK]);
     let mut reader = Reader::over(marked.unwrap_or(bytes));
-    let id = reader.length().and_then(|length| reader.take(length)).expect("an encoded id");
+    let id = reader.length().and_then(|length| match length {
+        0 => reader.array().map(u128::from_le_bytes).map(StoredId::Hash),
+        _ => reader.take(length).map(StoredId::Text),
+    });
+    let id = id.expect("an encoded id");
     let reply = read_reply(&mut reader).ok().flatten().expect("an encoded reply");
     Record { id, reply, rest: marked.map(|_| reader.rest()) }
 }
@@ -235,7 +298,7 @@ mod tests {
             ids.remember(
                 ids.hash(&id(newest)),
                 reply(newest),
-                None,
+                if newest > 100 { IdFormat::Hash(Fingerprint::of(b"1")) } else { IdFormat::Text(None) },
                 false,
                 &mut ValueCache::new(0),
             );
@@ -254,7 +317,7 @@ mod tests {
             ids.remember(
                 ids.hash(&newest.to_string()),
                 reply(newest),
-                None,
+                IdFormat::Text(None),
                 true,
                 &mut ValueCache::new(0),
             );
@@ -269,11 +332,16 @@ mod tests {
     }
 
     #[test]
+    fn the_hash_of_an_id_does_not_change() {
+        assert_eq!(RequestIds::new(1).hash("order-17").key, 0x2e75e6f9_518966ca_271e6422_69e49478);
+    }
+
+    #[test]
     fn ids_with_the_same_hash_are_distinguished() {
         let mut ids = RequestIds::new(2);
-        let hashed = ["a", "b", "c", "d"].map(|id| HashedId { id, hash: 7 });
+        let hashed = ["a", "b", "c", "d"].map(|id| HashedId { hash: 7, ..ids.hash(id) });
         for (index, id) in (1..).zip(hashed) {
-            ids.remember(id, reply(index), None, false, &mut ValueCache::new(0));
+            ids.remember(id, reply(index), IdFormat::Text(None), false, &mut ValueCache::new(0));
         }
         assert_eq!(hashed.map(|id| ids.find(id)), [None, None, Some(reply(3)), Some(reply(4))]);
     }

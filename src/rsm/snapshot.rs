@@ -7,7 +7,7 @@
 //! little endian.
 //!
 //! ```text
-//!   1 version  10. `legacy` lists the fields that the versions 7 to 9 lack
+//!   1 version  11 if an id is a hash, and otherwise 10. `legacy` lists the fields that the versions 7 to 9 lack
 //!   n applied, n its term, n program version, n cluster time in microseconds
 //!   n client entries, n number of the last one that was skipped (0: none)
 //!   n index of the comparison in which the state has diverged (0: none)
@@ -25,6 +25,7 @@
 //!              8 id, n last sequence number, n its entry, n count of replies,
 //!              then for each one in order: n sequence number, reply
 //!   ids        n number of the first, n count, then each id in log order:
+//!              0, 0, hash in 16 bytes, reply, `fingerprint`. Older ids may precede these:
 //!              n length, id, reply. Or with a fingerprint: 0, n length, id, reply, `fingerprint`
 //!   1 machine  1 if the node has a state machine. Its state is stored separately
 //!
@@ -63,7 +64,9 @@ use super::sessions::Sessions;
 use super::value_cache::ValueCache;
 use super::{AgreedState, ReplyLimits, legacy};
 
-const VERSION: u8 = 10;
+const VERSION: u8 = 11;
+/// Nodes below feature level 6 can read it.
+const VERSION_WITHOUT_HASHES: u8 = 10;
 
 /// Higher than the index of any real log. Calculations with smaller numbers cannot overflow.
 const MAX_INDEX: u64 = 1 << 62;
@@ -105,7 +108,7 @@ pub(super) fn encode(state: &AgreedState, has_machine: bool) -> Vec<Bytes> {
         clients,
         values,
     } = state;
-    out.push(VERSION);
+    out.push(if ids.has_hashes() { VERSION } else { VERSION_WITHOUT_HASHES });
     let program_version = u64::from(*program_version);
     let diverged_at = faults.diverged_at.unwrap_or_default();
     for number in [
@@ -171,6 +174,9 @@ pub(super) fn take_state(
         state.clients = Clients::decode(reader, &mut state, limits)?;
     }
     state.ids = RequestIds::decode(reader, &mut state, limits.max_ids)?;
+    ensure(state.ids.has_hashes() == (version == VERSION), || {
+        format!("the ids do not have the format of version {version}")
+    })?;
     state.values.check_holders()?;
     Ok(state)
 }

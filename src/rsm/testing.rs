@@ -132,7 +132,7 @@ impl RequestIds {
     pub fn digest(&self) -> String {
         let records = (0..).map_while(|n| self.records.nth(n)).map(read_record);
         let ids =
-            Vec::from_iter(records.map(|it| (str::from_utf8(it.id), it.reply, it.fingerprint())));
+            Vec::from_iter(records.map(|it| (it.id, it.reply, it.fingerprint())));
         format!("{} {ids:?}", self.first)
     }
 }
