@@ -14,6 +14,7 @@ use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use twox_hash::XxHash64;
 
 use crate::types::encoding::DecodeError;
+use crate::types::encoding::content::as_text;
 use crate::types::encoding::reader::Reader;
 
 pub(crate) const FINGERPRINT_BYTES: usize = 4;
@@ -26,8 +27,8 @@ pub(crate) struct Fingerprint(u32);
 
 impl Fingerprint {
     pub fn of(command: &[u8]) -> Fingerprint {
-        let Hash(hash) =
-            serde_json::from_slice(command).unwrap_or_else(|_| Kind::Bytes.of(command));
+        let of_json = as_text(command).and_then(|text| serde_json::from_str(text).ok());
+        let Hash(hash) = of_json.unwrap_or_else(|| Kind::Bytes.of(command));
         Fingerprint(hash as u32)
     }
 

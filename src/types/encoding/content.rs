@@ -27,7 +27,7 @@ impl<'a> Content<'a> {
         match value {
             [] => None,
             [BYTES_MARK, bytes @ ..] => Some(Content::Bytes(bytes)),
-            text => str::from_utf8(text).ok().map(Content::Json),
+            text => as_text(text).map(Content::Json),
         }
     }
 
@@ -84,9 +84,17 @@ pub(crate) fn is_valid(value: &[u8]) -> bool {
     match value.first() {
         None => false,
         Some(&BYTES_MARK) => true,
-        // Most values are ASCII, and checking for ASCII is much faster than checking for UTF-8. In
-        // debug builds, it is much slower.
-        Some(_) => (!cfg!(debug_assertions) && value.is_ascii()) || str::from_utf8(value).is_ok(),
+        Some(_) => as_text(value).is_some(),
+    }
+}
+
+/// Returns the bytes as a text if they are UTF-8.
+#[inline]
+pub(crate) fn as_text(bytes: &[u8]) -> Option<&str> {
+    // Without optimization, only the standard library is fast.
+    match cfg!(debug_assertions) {
+        true => str::from_utf8(bytes).ok(),
+        false => simdutf8::basic::from_utf8(bytes).ok(),
     }
 }
 
