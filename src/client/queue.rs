@@ -43,12 +43,14 @@ impl<T> InputQueue<T> {
         (InputQueue { sender, doorbell, process }, receiver)
     }
 
-    /// Counts a request and queues it, unless there is no room or a `refusal`.
+    /// Counts a request and queues it, unless there is no room or a `refusal`. See `doorbell` for
+    /// `may_be_held`.
     #[inline]
     pub(crate) fn request(
         &self,
         (limiter, bytes): (&Arc<RequestLimiter>, usize),
         command: Option<NewCommand<'_>>,
+        may_be_held: bool,
         refusal: impl Fn() -> Option<RequestError>,
         input: impl FnOnce(Responder) -> T,
     ) -> Result<Pending, RequestError> {
@@ -64,12 +66,11 @@ impl<T> InputQueue<T> {
         let writer = command.as_ref().filter(|_| limiter.is_crowded());
         let writer = writer.and_then(NewCommand::writer);
         responder.command = command.map(NewCommand::open);
-        let is_command = responder.command.is_some();
         let _ = self.sender.send(input(responder));
-        if is_command {
-            self.doorbell.on_command(bytes)
+        if may_be_held {
+            self.doorbell.on_command(bytes);
         } else {
-            self.doorbell.flush()
+            self.doorbell.flush();
         }
         Ok(Pending::new(receiver, self.process, writer))
     }

@@ -43,6 +43,8 @@ const MIN_TRANSFER_PAUSE_US: Limit<u64> = Limit::new(60_000_000, 0..=2_000_000);
 const SNAPSHOT_BYTES_PER_ENTRY: u64 = 100;
 /// A member may miss this many entries even if the snapshot is short. It applies them in about a second.
 const MIN_MISSED_ENTRIES: u64 = 100_000;
+/// Maximum number of ticks and other internal entries that are kept for it, because they stay in memory.
+const MAX_INTERNAL_ENTRIES: usize = 100_000;
 
 impl Raft {
     /// Removes the entries that the latest snapshot covers, except those that the table above
@@ -94,7 +96,8 @@ impl Raft {
     fn absence_base(&self, snapshot: &Snapshot) -> Index {
         let (log, index) = (self.log(), snapshot.id.index);
         let max_bytes = usize::try_from(self.environment.disk_limit).unwrap_or(usize::MAX);
-        let Some(leader) = self.leader_state().filter(|_| max_bytes > 0) else { return index };
+        let has_room = max_bytes > 0 && log.stored_internal_count() <= MAX_INTERNAL_ENTRIES;
+        let Some(leader) = self.leader_state().filter(|_| has_room) else { return index };
         // An incomplete snapshot does not show the size of the state, which is usually large.
         let max_entries = match snapshot.is_complete {
             true => MIN_MISSED_ENTRIES.max(snapshot.id.length / SNAPSHOT_BYTES_PER_ENTRY),

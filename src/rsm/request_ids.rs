@@ -90,7 +90,8 @@ impl RequestIds {
     }
 
     fn with_key<'a>(&self, id: &'a [u8], key: u128) -> HashedId<'a> {
-        let (low, high) = (key as u64 ^ self.table_keys[0], (key >> 64) as u64 ^ self.table_keys[1]);
+        let (low, high) =
+            (key as u64 ^ self.table_keys[0], (key >> 64) as u64 ^ self.table_keys[1]);
         let product = u128::from(low) * u128::from(high);
         HashedId { id, key, hash: (product >> 64) as u32 ^ product as u32 }
     }
@@ -298,7 +299,11 @@ mod tests {
             ids.remember(
                 ids.hash(&id(newest)),
                 reply(newest),
-                if newest > 100 { IdFormat::Hash(Fingerprint::of(b"1")) } else { IdFormat::Text(None) },
+                if newest > 100 {
+                    IdFormat::Hash(Fingerprint::of(b"1"))
+                } else {
+                    IdFormat::Text(None)
+                },
                 false,
                 &mut ValueCache::new(0),
             );

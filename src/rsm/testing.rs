@@ -131,8 +131,7 @@ impl ReplicatedState {
 impl RequestIds {
     pub fn digest(&self) -> String {
         let records = (0..).map_while(|n| self.records.nth(n)).map(read_record);
-        let ids =
-            Vec::from_iter(records.map(|it| (it.id, it.reply, it.fingerprint())));
+        let ids = Vec::from_iter(records.map(|it| (it.id, it.reply, it.fingerprint())));
         format!("{} {ids:?}", self.first)
     }
 }

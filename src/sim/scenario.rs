@@ -126,6 +126,11 @@ impl Scenario {
         *SimRng::new(self.seed ^ 0x106_b17e).pick(&[0, 500, 5_000, LOG_MEMORY_BYTES])
     }
 
+    /// Returns whether the nodes sometimes hold new commands, as they do after a burst.
+    pub(super) fn holds_commands(&self) -> bool {
+        self.seed % 7 == 5
+    }
+
     /// Returns the free space that a disk reports, in bytes. `None` if the user has limited the log.
     pub(super) fn free_disk_bytes(&self) -> Option<u64> {
         let bytes = *SimRng::new(self.seed ^ 0xf4ee_d15c).pick(&[0, 0, 0, 0, 40_000, 1 << 40]);

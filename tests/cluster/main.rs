@@ -65,6 +65,7 @@ mod state_fields;
 mod state_machine;
 mod state_repairs;
 #[cfg(all(feature = "shared", target_os = "linux"))]
+mod stored_log;
 mod structures;
 mod ticks;
 mod transfers;

@@ -318,6 +318,11 @@ impl Log {
         self.forget_until(end);
     }
 
+    /// Returns the number of stored entries that stay in memory, because they are internal.
+    pub fn stored_internal_count(&self) -> usize {
+        self.stored.internal_count()
+    }
+
     pub fn has_stored(&self) -> bool {
         self.stored_end > self.base_index()
     }

@@ -36,6 +36,10 @@ impl StoredEntries {
         self.internal.range(self.count_before(from)..).map(|(index, entry)| (*index, entry))
     }
 
+    pub(super) fn internal_count(&self) -> usize {
+        self.internal.len()
+    }
+
     fn count_before(&self, index: Index) -> usize {
         self.internal.partition_point(|(at, _)| *at < index)
     }

@@ -196,10 +196,12 @@ impl<T> Node<T> {
         if self.expected_name.is_none() {
             self.expected_name = self.name().map(str::to_string);
         }
-        self.suspended.take_if(|it| it.update(now).is_some() || it.overdue_us(now) > IDLE_TIMEOUT_US);
+        self.suspended
+            .take_if(|it| it.update(now).is_some() || it.overdue_us(now) > IDLE_TIMEOUT_US);
         let loss = self.connection.as_mut()?.update(now);
         let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"));
-        let has_ended = |it: &mut NodeConnection<T>| loss.is_some() || it.is_silent(max_silence_us, now);
+        let has_ended =
+            |it: &mut NodeConnection<T>| loss.is_some() || it.is_silent(max_silence_us, now);
         let mut connection = self.connection.take_if(has_ended)?;
         self.search.loss = loss.or(Some("does not answer"));
         self.search.resolve_at = now.plus(PING_US);

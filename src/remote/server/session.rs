@@ -12,7 +12,9 @@ use crate::api::error::RequestError;
 use crate::api::reply::RequestResult;
 use crate::remote::call::{Call, Lane, Lanes};
 use crate::remote::link::{Link, Network};
-use crate::remote::wire::{self, IDLE_TIMEOUT_US, MAX_IN_FLIGHT, MIN_SILENCE_US, MessageKind, Pong};
+use crate::remote::wire::{
+    self, IDLE_TIMEOUT_US, MAX_IN_FLIGHT, MIN_SILENCE_US, MessageKind, Pong,
+};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::Reader;
 use crate::types::ids::{NodeId, NodeInstance, Time};

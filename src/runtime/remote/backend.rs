@@ -97,7 +97,13 @@ impl RemoteBackend {
             RequestKind::Until(NodeCondition::CommandsEnded) => {
                 let input = |responder| ClientInput::Barrier(responder, request.timeout_us);
                 let refusal = || self.refusal(true);
-                return self.inbox.queue.request((&self.barrier_limiter, 0), None, refusal, input);
+                return self.inbox.queue.request(
+                    (&self.barrier_limiter, 0),
+                    None,
+                    false,
+                    refusal,
+                    input,
+                );
             }
             RequestKind::Until(condition) => {
                 return invalid(format!("{condition} concerns a node, so send it to a RaftNode"));
@@ -143,7 +149,13 @@ impl RemoteBackend {
         let is_for_end = lane == Lane::Urgent || command.is_some();
         let node = node.map(Box::new);
         let input = |responder| ClientInput::Call { call, node, responder, timeout_us };
-        self.inbox.queue.request((limiter, bytes), command, || self.refusal(is_for_end), input)
+        self.inbox.queue.request(
+            (limiter, bytes),
+            command,
+            false,
+            || self.refusal(is_for_end),
+            input,
+        )
     }
 
     fn refusal(&self, is_for_end: bool) -> Option<RequestError> {

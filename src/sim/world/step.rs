@@ -18,6 +18,9 @@ use super::super::node::DIVERGED_NODES_REFUSE;
 use super::super::scenario::site_of;
 use super::{NodeWork, SimWorld, StepResult, WorldEvent};
 
+/// Maximum time until the step after one that has held commands, in microseconds.
+const HOLD_US: u64 = 1_000;
+
 impl SimWorld {
     /// Executes a step of a node, including all its effects.
     pub(super) fn run_step(&mut self, node_index: usize) -> StepResult {
@@ -25,7 +28,9 @@ impl SimWorld {
         self.stepping_node = Some(node_index);
         let now = self.now;
         let mut output = std::mem::take(&mut self.output);
+        let holds = self.scenario.holds_commands() && self.rng.permille(300);
         let Some(running) = self.nodes[node_index].running.as_mut() else { return Ok(()) };
+        running.engine.hold_commands(holds);
         let had_diverged = running.has_diverged();
         let time = running.process_inputs(now);
         running.engine.flush(&mut output, time);
@@ -41,6 +46,10 @@ impl SimWorld {
         let pause_us = self.rng.micros(self.faults.max_pause) + overload_us;
         let Some(running) = self.nodes[node_index].running.as_mut() else { return Ok(()) };
         running.schedule_step(now, pause_us);
+        if holds {
+            running.next_step_at =
+                running.next_step_at.min(running.paused_until.max(now + HOLD_US));
+        }
         #[cfg(test)]
         self.inject_bugs(node_index, &mut output);
         self.check(node_index)?;

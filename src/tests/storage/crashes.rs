@@ -84,6 +84,7 @@ pub(super) fn run(
                     possible.states.push(generator.model.clone());
                 }
                 retry_shortages(|| wal.append(&records))?;
+                check_reads(&mut wal, &generator.model, possible.trimmed)?;
                 possible.reused += usize::from(super::spares::is_newest_reused(files));
             }
             5 | 6 => {
@@ -117,9 +118,27 @@ pub(super) fn run(
                     None,
                     "nothing is lost without a crash"
                 );
+                check_reads(&mut wal, &generator.model, possible.trimmed)?;
                 acknowledge(&mut generator, possible);
             }
         }
+    }
+    Ok(())
+}
+
+/// Reads the entries after `trimmed` again, starting at the first one and in the middle.
+fn check_reads(
+    wal: &mut Wal<SimFiles>,
+    model: &DiskImage,
+    trimmed: Index,
+) -> Result<(), StorageError> {
+    let base = trimmed.max(model.base.0);
+    for after in [base, Index(base.0.midpoint(model.last_index().0))] {
+        let expected = &model.entries[(after.0 - model.base.0.0) as usize..];
+        retry_shortages(|| {
+            assert_eq!(wal.read_after(after)?, expected, "the entries after {after}");
+            Ok(())
+        })?;
     }
     Ok(())
 }

@@ -232,3 +232,16 @@ fn inspection_does_not_report_a_failed_read_as_damage() {
         });
     }
 }
+
+#[test]
+fn a_failed_or_changed_read_of_old_entries_is_an_error() {
+    let (files, mut wal) = two_segments_and_a_snapshot();
+    assert_eq!(wal.read(Index(1)).unwrap(), [entry(1, &[7; 600])]);
+    files.write_at(&files.open("log-1").unwrap(), FRAMES_AT + 300, &[8]).unwrap();
+    let error = wal.read(Index(1)).unwrap_err().to_string();
+    assert!(error.contains("log-1") && error.contains("not as it was written"), "{error}");
+
+    let (files, mut wal) = two_segments_and_a_snapshot();
+    files.make_unreadable(|_| false);
+    assert!(wal.read(Index(2)).unwrap_err().to_string().contains(CAUSE));
+}
