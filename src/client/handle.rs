@@ -394,7 +394,7 @@ mod tests {
             request: Request,
             command: Option<NewCommand<'_>>,
         ) -> Result<Pending, RequestError> {
-            self.0.request((&self.1, 0), command, || None, |it| (it, request))
+            self.0.request((&self.1, 0), command, false, || None, |it| (it, request))
         }
 
         fn end(self: Arc<Self>, _: &Handle, _: Duration) -> Result<(), CloseError> {
