@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::api::reply::RequestResult;
 use crate::remote::link::{Link, Network};
-use crate::remote::wire::{self, BATCH_BYTES, MessageKind, Pong};
+use crate::remote::wire::{self, BATCH_BYTES, IDLE_TIMEOUT_US, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
 use crate::types::encoding::reader::{Reader, put_varint};
 use crate::types::ids::{NodeInstance, Time};
@@ -17,6 +17,8 @@ use super::in_flight::InFlight;
 pub(super) const PING_US: u64 = 100_000;
 /// Their interval at other times, in microseconds.
 const IDLE_PING_US: u64 = 1_000_000;
+/// The reason for the end of a connection whose node is silent.
+pub(super) const SILENCE: &str = "does not answer";
 /// How often the allowed silence of a node can double. See `silence_factor`.
 const MAX_DOUBLINGS: u32 = 3;
 
@@ -33,6 +35,7 @@ pub(super) fn ping_interval_us(is_needed: bool, silent_us: Option<u64>) -> u64 {
 pub(super) struct NodeConnection<T> {
     /// Identifies the connection in all datagrams of the node.
     pub(super) instance: NodeInstance,
+    /// When the connection was opened or resumed.
     pub(super) opened_at: Time,
     pub(super) calls: InFlight<T>,
     link: Link,
@@ -41,6 +44,8 @@ pub(super) struct NodeConnection<T> {
     pinged_at: Option<Time>,
     /// When the oldest ping was sent after which nothing has arrived.
     silent_since: Option<Time>,
+    /// Whether the node has been silent for too long, and no pong has arrived since.
+    pub(super) is_suspended: bool,
     /// The time to the welcome or to the first pong, in microseconds. It is the shorter one, because a
     /// loss makes one of them longer.
     pub(super) round_trip_us: u64,
@@ -64,6 +69,7 @@ impl<T> NodeConnection<T> {
             pong: None,
             pinged_at: None,
             silent_since: None,
+            is_suspended: false,
             round_trip_us,
             next_message: 0,
             loss: None,
@@ -97,7 +103,7 @@ impl<T> NodeConnection<T> {
         now: Time,
     ) {
         let Some(messages) = self.link.receive(datagram, now) else { return };
-        if self.pong.is_none() {
+        if self.pong.is_none() && !self.is_suspended {
             self.round_trip_us = self.round_trip_us.min(now.since(self.opened_at));
         }
         self.silent_since = None;
@@ -124,29 +130,30 @@ impl<T> NodeConnection<T> {
                     }
                 }
             }
-            MessageKind::Pong => self.pong = Some((now, Pong::decode(from)?)),
+            MessageKind::Pong => {
+                self.pong = Some((now, Pong::decode(from)?));
+                if std::mem::take(&mut self.is_suspended) {
+                    self.opened_at = now;
+                }
+            }
             MessageKind::Close => self.loss = Some("has closed the connection"),
             _ => return Err(DecodeError::Kind),
         }
         Ok(())
     }
 
-    /// Processes the timeouts. Returns the reason if the connection has ended.
-    pub(super) fn update(&mut self, now: Time) -> Option<&'static str> {
+    /// Processes the timeouts, which can suspend the connection. Returns the reason if it has ended.
+    pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
         self.link.update(now);
-        self.loss
-    }
-
-    pub(super) fn is_silent(&self, max_silence_us: u64, now: Time) -> bool {
         let overdue_us = self.overdue_us(now);
         // The first comparison avoids a visit of all calls in each iteration.
-        overdue_us > max_silence_us && overdue_us > max_silence_us * self.silence_factor()
-    }
-
-    /// Forgets the pong of a silent node, and returns the unanswered calls.
-    pub(super) fn suspend(&mut self) -> Vec<Box<OpenCall<T>>> {
-        self.pong = None;
-        self.calls.withdraw(|_| true)
+        let is_silent =
+            overdue_us > max_silence_us && overdue_us > max_silence_us * self.silence_factor();
+        if is_silent {
+            self.is_suspended = true;
+            self.pong = None;
+        }
+        self.loss.or((is_silent && overdue_us > IDLE_TIMEOUT_US).then_some(SILENCE))
     }
 
     /// Returns the factor for the allowed silence. It doubles from the third attempt of a costly call on.

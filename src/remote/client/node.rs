@@ -1,19 +1,19 @@
 //! One address at which the client expects a node, and the attempts to connect to it.
 //!
-//! If a node falls silent, the client *suspends* its connection: it moves the calls, and greets the node again,
-//! but continues to ping. After a short outage, the first pong resumes the connection. A handshake takes two
-//! more round trips, and those of hundreds of clients would delay the renewals of their locks.
+//! If a node falls silent, its connection is *suspended*: the client greets the node again, but continues to
+//! ping, and moves its calls only if another node answers. After a short outage, the first pong resumes the
+//! connection. New handshakes and repeated calls of hundreds of clients would delay the renewals of their locks.
 
 use std::fmt;
 use std::net::SocketAddr;
 
 use crate::remote::link::{Identity, LinkSettings, Network};
-use crate::remote::wire::{Handshake, IDLE_TIMEOUT_US, MAX_CLIENTS, Pong, Refusal};
+use crate::remote::wire::{Handshake, MAX_CLIENTS, Pong, Refusal};
 use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 
 use super::calls::{OpenCall, Waiting};
-use super::connection::{NodeConnection, PING_US, ping_interval_us};
+use super::connection::{NodeConnection, PING_US, SILENCE, ping_interval_us};
 use super::greeting::Greeting;
 
 /// Time after which a node is asked again that has refused the client, or whose name has no address.
@@ -41,8 +41,8 @@ pub(super) struct Node<T> {
     pub(super) called_at: Option<Time>,
     pub(super) waiting_since: Time,
     search: Search,
-    /// Exists only while `connection` does not.
-    suspended: Option<NodeConnection<T>>,
+    /// A suspended connection that a new one has replaced, until `update` returns its calls.
+    replaced: Option<NodeConnection<T>>,
     /// See `may_have_moved`.
     doubted_since: Option<Time>,
 }
@@ -72,13 +72,18 @@ impl<T> Node<T> {
             called_at: None,
             waiting_since: Time(0),
             search: Search::default(),
-            suspended: None,
+            replaced: None,
             doubted_since: None,
         }
     }
 
     pub(super) fn pong(&self) -> Option<&Pong> {
         self.connection.as_ref()?.pong()
+    }
+
+    /// Returns whether it has a connection that is not suspended.
+    pub(super) fn is_connected(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| !connection.is_suspended)
     }
 
     /// Returns the name in its pong, or else the expected one.
@@ -94,7 +99,7 @@ impl<T> Node<T> {
 
     /// Returns whether the node has given no sign of life, so that its secret may be another one.
     pub(super) fn is_silent(&self) -> bool {
-        self.connection.is_none()
+        !self.is_connected()
             && self.search.refusal.is_none()
             && !self.search.greetings.iter().any(Greeting::is_challenged)
     }
@@ -117,23 +122,14 @@ impl<T> Node<T> {
         }
     }
 
-    /// Processes a datagram if it belongs to a handshake with this node, or to its suspended connection.
-    /// Returns whether it is a refusal because of too many clients.
+    /// Processes a datagram if it belongs to a handshake with this node. Returns whether it is a
+    /// refusal because of too many clients.
     pub(super) fn on_handshake(
         &mut self,
         (datagram, to): (&mut [u8], NodeInstance),
         settings: &LinkSettings,
         now: Time,
     ) -> bool {
-        if let Some(suspended) = self.suspended.as_mut().filter(|it| it.instance == to) {
-            suspended.on_datagram(datagram, |_, _| {}, now);
-            if suspended.pong().is_some() {
-                suspended.opened_at = now;
-                self.connection = self.suspended.take();
-                self.stop_search();
-            }
-            return false;
-        }
         let greetings = &mut self.search.greetings;
         let Some(position) = greetings.iter().position(|it| it.instance() == to) else {
             return false;
@@ -141,7 +137,8 @@ impl<T> Node<T> {
         match greetings[position].on_datagram(datagram) {
             Some(Handshake::Challenge { .. }) => self.search.silent_since = Some(now),
             Some(Handshake::Welcome(session)) => {
-                self.connection = Some(greetings.remove(position).open(session, settings, now));
+                let opened = greetings.remove(position).open(session, settings, now);
+                self.replaced = self.connection.replace(opened);
                 self.stop_search();
             }
             Some(Handshake::Refused(refusal)) => {
@@ -186,7 +183,7 @@ impl<T> Node<T> {
             && self.connection.iter().flat_map(|it| it.calls.iter()).all(OpenCall::can_move)
     }
 
-    /// Processes the timeouts of the connection. If it has ended or is suspended now, returns its unanswered calls.
+    /// Processes the timeouts of the connection. Returns the unanswered calls that it has lost.
     pub(super) fn update(
         &mut self,
         network: &mut impl Network,
@@ -196,31 +193,35 @@ impl<T> Node<T> {
         if self.expected_name.is_none() {
             self.expected_name = self.name().map(str::to_string);
         }
-        self.suspended
-            .take_if(|it| it.update(now).is_some() || it.overdue_us(now) > IDLE_TIMEOUT_US);
-        let loss = self.connection.as_mut()?.update(now);
-        let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"));
-        let has_ended =
-            |it: &mut NodeConnection<T>| loss.is_some() || it.is_silent(max_silence_us, now);
-        let mut connection = self.connection.take_if(has_ended)?;
-        self.search.loss = loss.or(Some("does not answer"));
-        self.search.resolve_at = now.plus(PING_US);
-        if loss.is_some() {
-            return Some(connection.close(network, now));
+        if let Some(replaced) = self.replaced.take() {
+            return Some(replaced.close(network, now));
         }
-        let calls = connection.suspend();
-        self.suspended = Some(connection);
-        Some(calls)
+        let loss = self.connection.as_mut()?.update(max_silence_us, now);
+        if let Some(loss) = loss.or_else(|| self.may_have_moved(now).then_some("has no leader")) {
+            self.on_lost(loss, now);
+            return self.connection.take().map(|connection| connection.close(network, now));
+        }
+        if self.is_connected() {
+            self.stop_search();
+        } else if self.search.loss.is_none() {
+            self.on_lost(SILENCE, now);
+            return self.connection.as_mut().map(|it| it.calls.withdraw(|open| !open.can_move()));
+        }
+        None
+    }
+
+    fn on_lost(&mut self, loss: &'static str, now: Time) {
+        self.search.loss = Some(loss);
+        self.search.resolve_at = now.plus(PING_US);
     }
 
     pub(super) fn stop_search(&mut self) {
         self.search = Search::default();
-        self.suspended = None;
     }
 
     /// Returns when `start_lookup` is due.
     pub(super) fn lookup_at(&self) -> Option<Time> {
-        (self.connection.is_none() && !self.search.is_resolving).then_some(self.search.resolve_at)
+        (!self.is_connected() && !self.search.is_resolving).then_some(self.search.resolve_at)
     }
 
     /// Returns the address to resolve.
@@ -266,10 +267,7 @@ impl<T> Node<T> {
         is_needed: bool,
         now: Time,
     ) -> Time {
-        if let Some(connection) = &mut self.connection {
-            return connection.flush(network, is_needed, now);
-        }
-        let ping_at = self.suspended.as_mut().map(|it| it.flush(network, is_needed, now));
+        let ping_at = self.connection.as_mut().map(|it| it.flush(network, is_needed, now));
         let silent_us = self.search.silent_since.map(|at| now.since(at));
         let interval_us = ping_interval_us(is_needed, silent_us);
         let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);

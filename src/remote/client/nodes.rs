@@ -87,7 +87,7 @@ impl<T> Nodes<T> {
 
     /// Returns whether some nodes answer, and the choice of the cluster waits for the others.
     pub(super) fn is_choosing(&self) -> bool {
-        self.choice.verdict() == Verdict::Open && self.connections().next().is_some()
+        self.choice.verdict() == Verdict::Open && self.all.iter().any(Node::is_connected)
     }
 
     /// Returns whether the cluster has had no majority, and most voters of the file are not its voters.
