@@ -12,6 +12,8 @@ pub struct Figures {
     pub p99_us: f64,
     /// CPU time of all nodes per commit, in microseconds.
     pub cpu_us: f64,
+    /// The same for the process that runs the client. That is the leader, or all nodes of openraft.
+    pub leader_cpu_us: f64,
     /// Number of bytes that all hosts have sent per commit.
     pub sent_bytes: f64,
 }

@@ -18,6 +18,7 @@ impl Report<'_> {
     pub fn print_table(&self) {
         print!("{:>10} {:>11}  {:<14}", "value", "outstanding", "system");
         print!(" {:>9} {:>8} {:>8} {:>7}", "commits/s", "p50 ms", "p99 ms", "CPU us");
+        print!(" {:>9}", "of leader");
         self.systems.iter().for_each(|name| print!("  / {name}"));
         println!();
         for (&(size, k), case) in self.cases.iter().zip(self.figures) {
@@ -30,6 +31,7 @@ impl Report<'_> {
                     median(rounds.iter().map(|round| round.p99_us / 1e3)),
                     median(rounds.iter().map(|round| round.cpu_us)),
                 );
+                print!(" {:>9.1}", median(rounds.iter().map(|round| round.leader_cpu_us)));
                 for (other, other_rounds) in self.systems.iter().zip(case) {
                     print!("{:>1$.2}", median_ratio(rounds, other_rounds), other.len() + 4);
                 }
