@@ -18,6 +18,8 @@ mod temp_dir;
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kontiki::{BoxError, Client, Config, RaftNode, Request};
@@ -43,7 +45,11 @@ fn main() -> Result<(), BoxError> {
     }
     let folder = TempDir::below(Path::new(env!("CARGO_TARGET_TMPDIR")))?;
     let config = Config::local(NAMES)?.with(json!({"data_dir": folder.path()}))?;
-    let config = config.state_machine(|_| Store::default());
+    let applied = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&applied);
+    let config = config.state_machine(|_| Store::default()).on_commit(move |node, _| {
+        counter.fetch_add(u64::from(node == NAMES[2]), Ordering::Relaxed);
+    });
     let nodes = NAMES.iter().map(|name| RaftNode::new(&config, name));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
     nodes.iter().try_for_each(RaftNode::start)?;
@@ -53,20 +59,18 @@ fn main() -> Result<(), BoxError> {
     nodes[2].stop();
 
     let before_mb = process::rss_kb() / 1_000;
-    write(&client, megabytes * 1_000_000 / VALUE_BYTES as u64)?;
+    let count = (megabytes * 1_000_000 / VALUE_BYTES as u64).next_multiple_of(PENDING);
+    write(&client, count)?;
     println!("directory of the leader: {} MB", megabytes_in(&folder.path().join("a"))?);
     println!("memory of two nodes: {before_mb} MB before, {} MB after", process::rss_kb() / 1_000);
 
+    applied.store(0, Ordering::Relaxed);
     let start = Instant::now();
     nodes[2].start()?;
     let patient = Client::<Store>::new(&nodes[2]).within(Duration::from_secs(600));
     patient.command(Command::numbered(0, 1)).wait()?;
     println!("the follower has caught up after {:.1} s", start.elapsed().as_secs_f64());
-    let metrics = kontiki::prometheus(&[nodes[2].check_committed_entry()]);
-    metrics
-        .lines()
-        .filter(|it| it.starts_with("kontiki_snapshots"))
-        .for_each(|it| println!("{it}"));
+    println!("it has applied {} of {count} commands itself", applied.load(Ordering::Relaxed) - 1);
     Ok(())
 }
 
