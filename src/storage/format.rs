@@ -74,6 +74,9 @@ const SEGMENT_MAGIC: &[u8; 8] = b"KONTILOG";
 const SNAPSHOT_MAGIC: &[u8; 8] = b"KONTSNAP";
 /// Length of the kind and the version, with which the headers of all versions start.
 const VERSION_END: usize = 12;
+/// Full length of a segment. Only a batch of records that needs more gets a longer one. Disk space
+/// is freed in whole segments.
+pub(super) const SEGMENT_BYTES: u64 = 16 << 20;
 pub(super) const NODE_BYTES: usize = 256;
 pub(super) const SEGMENT_HEAD_BYTES: usize = 128;
 /// The unit in which disks lose data. The header and each mark have their own block.

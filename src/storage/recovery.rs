@@ -15,8 +15,8 @@ use super::error::{IoContext, StorageError};
 use super::file_error::{damaged, head_error};
 use super::file_names::{self, FileKind, NODE_FILE};
 use super::format::{
-    Checkpoint, FRAMES_AT, MARK_BYTES, Manifest, Salt, SegmentEnd, SegmentHead, decode_mark,
-    frames_end, mark_positions, segment_len,
+    Checkpoint, FRAMES_AT, MARK_BYTES, Manifest, SEGMENT_BYTES, Salt, SegmentEnd, SegmentHead,
+    decode_mark, frames_end, mark_positions, segment_len,
 };
 use super::fs::{ReadFiles, read_whole};
 use super::node_file;
@@ -24,7 +24,6 @@ use super::record::{WalRecord, take_record};
 use super::replay::ReplayedState;
 use super::segment::{FrameIter, frames_written, heads_from};
 use super::snapshots::{self, other_log_error};
-use super::wal::SEGMENT_BYTES;
 
 /// Number of attempts to read the files of a running node, which may remove some of them meanwhile.
 const MAX_ATTEMPTS: u32 = 10;

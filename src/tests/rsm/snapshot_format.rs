@@ -464,7 +464,7 @@ fn impossible_ids_are_refused() {
     check(&[
         ("more ids than entries", "ids from number 7", |fields| fields.ids.0 = 7),
         ("a number far too high", "ids from", |fields| fields.ids.0 = u64::MAX),
-        ("an empty id", "id \"\"", |fields| {
+        ("an empty id, which announces a hash", "malformed", |fields| {
             fields.fingerprint = Some([0; 4]);
             fields.ids.1[0].0.clear();
         }),
