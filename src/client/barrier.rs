@@ -112,21 +112,22 @@ impl Barriers {
 mod tests {
     use std::sync::Arc;
 
+    use crate::client::Pending;
     use crate::client::ledger::{Caller, Ledger, Tracking};
-    use crate::client::{Pending, slot};
+    use crate::client::testing::new_slot;
     use crate::threads::callback_guard::Process;
 
     use super::*;
 
     fn command(barriers: &mut Barriers, tracking: Tracking) -> Responder {
-        let mut responder = Responder::acquire(&Arc::default(), 0, slot::channel().0).unwrap();
+        let mut responder = Responder::acquire(&Arc::default(), 0, new_slot().0).unwrap();
         responder.command = Some(Caller::new(&Ledger::new("node")).new_command(tracking).open());
         barriers.on_request(&mut responder);
         responder
     }
 
     fn barrier(barriers: &mut Barriers, timeout_us: Option<u64>) -> Pending {
-        let (sender, receiver) = slot::channel();
+        let (sender, receiver) = new_slot();
         barriers.add(Responder::acquire(&Arc::default(), 0, sender).unwrap(), timeout_us, Time(0));
         Pending::new(receiver, Process::current(), None)
     }

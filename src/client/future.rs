@@ -66,7 +66,7 @@ pub struct Pending {
 }
 
 enum PendingState {
-    Waiting(slot::Receiver),
+    Waiting(slot::SlotReceiver),
     Answered(TrackedResult),
 }
 
@@ -74,7 +74,7 @@ impl Pending {
     /// Creates a pending request whose answer arrives through `receiver`, in `process`. If the
     /// sender is dropped, the result is `Unknown`.
     pub(crate) fn new(
-        receiver: slot::Receiver,
+        receiver: slot::SlotReceiver,
         process: Process,
         writer: Option<Arc<Caller>>,
     ) -> Pending {
@@ -361,6 +361,7 @@ mod tests {
 
     use serde_json::json;
 
+    use crate::client::testing::new_slot;
     use crate::types::encoding::output::Output;
 
     use super::*;
@@ -373,8 +374,8 @@ mod tests {
         RawReply::new(index, 1, Some(Output::Json(json!({"ok": index}))))
     }
 
-    fn pending() -> (slot::Sender, Pending) {
-        let (sender, receiver) = slot::channel();
+    fn pending() -> (slot::SlotSender, Pending) {
+        let (sender, receiver) = new_slot();
         (sender, Pending::new(receiver, Process::current(), None))
     }
 
@@ -494,7 +495,7 @@ mod tests {
 
     #[test]
     fn a_thread_reuses_its_waker() {
-        let (requests, node) = crossbeam_channel::unbounded::<slot::Sender>();
+        let (requests, node) = crossbeam_channel::unbounded::<slot::SlotSender>();
         let node = thread::spawn(move || {
             for (n, sender) in node.iter().enumerate() {
                 let _ = sender.send(Ok(raw_reply(n as u64)).into());
@@ -527,7 +528,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "after it had returned its answer")]
     fn waiting_for_an_answer_that_was_already_returned_panics() {
-        let (sender, receiver) = slot::channel();
+        let (sender, receiver) = new_slot();
         sender.send(Ok(RawReply::new(1, 1, None)).into()).unwrap();
         let pending = Pending::new(receiver, Process::current(), None);
         let mut reply = PendingReply { pending, finish: Some(Box::new(|_| Ok(()))) };

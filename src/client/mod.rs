@@ -30,6 +30,8 @@ pub(crate) mod ledger;
 pub(crate) mod process;
 pub(crate) mod queue;
 pub(crate) mod slot;
+#[cfg(test)]
+pub(crate) mod testing;
 
 pub use self::future::{Pending, PendingReply, block_on};
 pub use self::handle::{END_LIMIT, Handle};

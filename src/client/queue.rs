@@ -158,7 +158,7 @@ impl Responder {
     pub(crate) fn acquire(
         limiter: &Arc<RequestLimiter>,
         bytes: usize,
-        sender: slot::Sender,
+        sender: slot::SlotSender,
     ) -> Result<Responder, RequestError> {
         let size = u32::try_from(bytes).or(Err(RequestError::Busy { limit: MAX_PENDING_BYTES }))?;
         // `Mailbox::reject_queued` depends on the sequentially consistent order.
@@ -194,8 +194,8 @@ impl Responder {
     }
 
     #[inline]
-    fn take_sender(&mut self) -> Option<slot::Sender> {
-        Some(slot::Sender::from_parts(self.page.take()?, self.position))
+    fn take_sender(&mut self) -> Option<slot::SlotSender> {
+        Some(slot::SlotSender::from_parts(self.page.take()?, self.position))
     }
 
     /// Sends the answer, or returns it if the `Pending` was dropped. May call a waker of the user.
@@ -240,9 +240,10 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
+    use crate::client::testing::new_slot;
 
     fn acquire(limiter: &Arc<RequestLimiter>, bytes: usize) -> Result<Responder, usize> {
-        let (sender, _) = slot::channel();
+        let (sender, _) = new_slot();
         Responder::acquire(limiter, bytes, sender).map_err(|error| match error {
             RequestError::Busy { limit } => limit,
             other => panic!("{other}"),
@@ -262,7 +263,7 @@ mod tests {
     #[test]
     fn a_request_is_not_pending_any_more_when_its_answer_arrives() {
         let client = Arc::new(Client(Arc::default(), Mutex::default()));
-        let (sender, mut receiver) = slot::channel();
+        let (sender, mut receiver) = new_slot();
         let responder = Responder::acquire(&client.0, 0, sender).expect("there is room");
         let waker = Arc::clone(&client).into();
         assert!(Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker)).is_pending());

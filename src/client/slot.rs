@@ -54,15 +54,15 @@ pub(crate) struct Canceled;
 
 /// Its drop cancels the request, unless it has sent the answer.
 #[derive(Debug)]
-pub(crate) struct Sender(Option<Slot>);
+pub(crate) struct SlotSender(Option<Slot>);
 
 /// It has no slot any more when it has returned its result.
 #[derive(Debug)]
-pub(crate) struct Receiver(Option<Slot>);
+pub(crate) struct SlotReceiver(Option<Slot>);
 
 /// Returns both sides of a new slot, for the thread in this process that has this doorbell.
 #[inline]
-pub(crate) fn channel_in(process: Process, doorbell: &Arc<Doorbell>) -> (Sender, Receiver) {
+pub(crate) fn channel_in(process: Process, doorbell: &Arc<Doorbell>) -> (SlotSender, SlotReceiver) {
     let first = |len| Slot::first(len, process, Arc::downgrade(doorbell));
     let take_next = |next: &RefCell<Option<Slot>>| {
         let mut next = next.borrow_mut();
@@ -79,14 +79,19 @@ pub(crate) fn channel_in(process: Process, doorbell: &Arc<Doorbell>) -> (Sender,
         taken
     };
     // A thread that is ending has no page.
-    let slot = NEXT.try_with(take_next).unwrap_or_else(|_| first(1));
-    (Sender(Some(slot.clone())), Receiver(Some(slot)))
+    match NEXT.try_with(take_next) {
+        Ok(slot) => slot.into_sides(),
+        Err(_) => single_channel(process, Arc::downgrade(doorbell)),
+    }
 }
 
-#[cfg(test)]
-pub(crate) fn channel() -> (Sender, Receiver) {
-    let slot = Slot::first(1, Process::current(), Weak::new());
-    (Sender(Some(slot.clone())), Receiver(Some(slot)))
+/// Like `channel_in`, with a page of its own.
+#[cold]
+pub(super) fn single_channel(
+    process: Process,
+    doorbell: Weak<Doorbell>,
+) -> (SlotSender, SlotReceiver) {
+    Slot::first(1, process, doorbell).into_sides()
 }
 
 impl Page {
@@ -109,6 +114,11 @@ impl Slot {
     fn first(len: u8, process: Process, doorbell: Weak<Doorbell>) -> Slot {
         let states = (0..len).map(|_| Mutex::new(State::Empty)).collect();
         Slot { page: Arc::new(Page { states, process, doorbell }), position: 0 }
+    }
+
+    #[inline]
+    fn into_sides(self) -> (SlotSender, SlotReceiver) {
+        (SlotSender(Some(self.clone())), SlotReceiver(Some(self)))
     }
 
     #[inline]
@@ -137,7 +147,7 @@ impl Slot {
     }
 }
 
-impl Sender {
+impl SlotSender {
     /// Sends the answer, or returns it if the receiver was dropped. May call a waker of the user.
     #[inline]
     pub(crate) fn send(mut self, answer: TrackedResult) -> Result<(), TrackedResult> {
@@ -155,12 +165,12 @@ impl Sender {
     }
 
     #[inline]
-    pub(super) fn from_parts(page: Arc<Page>, position: u8) -> Sender {
-        Sender(Some(Slot { page, position }))
+    pub(super) fn from_parts(page: Arc<Page>, position: u8) -> SlotSender {
+        SlotSender(Some(Slot { page, position }))
     }
 }
 
-impl Drop for Sender {
+impl Drop for SlotSender {
     #[inline]
     fn drop(&mut self) {
         if let Some(slot) = &self.0 {
@@ -169,7 +179,7 @@ impl Drop for Sender {
     }
 }
 
-impl Receiver {
+impl SlotReceiver {
     /// Returns the answer if there is one. Does not replace the waker.
     #[inline]
     pub(crate) fn try_recv(&mut self) -> Result<Option<TrackedResult>, Canceled> {
@@ -199,7 +209,7 @@ impl Receiver {
     }
 }
 
-impl Future for Receiver {
+impl Future for SlotReceiver {
     type Output = Result<TrackedResult, Canceled>;
 
     #[inline]
@@ -208,7 +218,7 @@ impl Future for Receiver {
     }
 }
 
-impl Drop for Receiver {
+impl Drop for SlotReceiver {
     #[inline]
     fn drop(&mut self) {
         let state = self.0.as_ref().and_then(Slot::lock);

@@ -724,7 +724,7 @@ mod tests {
     use crate::api::reply::RawReply;
     use crate::api::status::MemberRole;
     use crate::client::queue::RequestLimiter;
-    use crate::client::slot;
+    use crate::client::testing::new_slot;
     use crate::cluster::summarize_lost_log;
     use crate::raft::log::Log;
     use crate::raft::message::{AppendEntries, RaftMessage};
@@ -760,7 +760,7 @@ mod tests {
         let mut output = EngineOutput::default();
         let mut waiting = Vec::new();
         for number in 0..3 {
-            let (sender, mut receiver) = slot::channel();
+            let (sender, mut receiver) = new_slot();
             let responder = Responder::acquire(&limiter, 0, sender).expect("there is room");
             let waker = Waker::from(Arc::new(Woken(number, woken.clone())));
             let result = Pin::new(&mut receiver).poll(&mut Context::from_waker(&waker));
@@ -776,7 +776,7 @@ mod tests {
     #[test]
     fn replies_that_no_client_waits_for_are_returned() {
         let mut output = EngineOutput::default();
-        let (sender, receiver) = slot::channel();
+        let (sender, receiver) = new_slot();
         drop(receiver);
         let responder = Responder::acquire(&Arc::default(), 0, sender).expect("there is room");
         let answer = Err(RequestError::Stopped);
@@ -815,7 +815,7 @@ mod tests {
         let (thread_name, dropped_by) = crossbeam_channel::unbounded();
         let witness = Bytes::from_owner(DropWitness { thread_name, mailbox: Arc::clone(&mailbox) });
         let reply = RawReply::new(1, 1, Some(Output::Bytes(witness)));
-        let responder = Responder::acquire(&Arc::default(), 0, slot::channel().0).unwrap();
+        let responder = Responder::acquire(&Arc::default(), 0, new_slot().0).unwrap();
         event_loop.output.results.push((responder, Ok(reply)));
         event_loop.run(&mut poll);
         assert_eq!(dropped_by.try_recv().unwrap().as_deref(), Some("a-machine"));
@@ -854,7 +854,7 @@ mod tests {
 
     /// Passes a command to the engine. Its reply appears in `EventLoop::output`.
     fn request_command(event_loop: &mut EventLoop<'_>, now: Time) {
-        let responder = Responder::acquire(&Arc::default(), 0, slot::channel().0).unwrap();
+        let responder = Responder::acquire(&Arc::default(), 0, new_slot().0).unwrap();
         event_loop.engine.request(responder, Request::from("command"), now);
     }
 
@@ -951,7 +951,7 @@ mod tests {
     fn a_burst_of_requests_is_taken_in_a_few_batches() {
         with_event_loop(|event_loop, _| {
             for _ in 0..4_000 {
-                let responder = Responder::acquire(&Arc::default(), 0, slot::channel().0);
+                let responder = Responder::acquire(&Arc::default(), 0, new_slot().0);
                 event_loop
                     .mailbox
                     .enqueue(NodeInput::Request(responder.unwrap(), Request::from("x")));
@@ -1300,7 +1300,7 @@ mod tests {
         let (config, poll, mailbox) = single_node();
         let (hook_sender, hook_reports) = crossbeam_channel::unbounded();
         let limiter = Arc::<RequestLimiter>::default();
-        let (sender, _reply) = slot::channel();
+        let (sender, _reply) = new_slot();
         let responder = Responder::acquire(&limiter, 0, sender).unwrap();
         // The hook waits until the request has ended.
         let config = config.on_commit(move |_, _| {
