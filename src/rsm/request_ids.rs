@@ -337,11 +337,6 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_of_an_id_does_not_change() {
-        assert_eq!(RequestIds::new(1).hash("order-17").key, 0x2e75e6f9_518966ca_271e6422_69e49478);
-    }
-
-    #[test]
     fn ids_with_the_same_hash_are_distinguished() {
         let mut ids = RequestIds::new(2);
         let hashed = ["a", "b", "c", "d"].map(|id| HashedId { hash: 7, ..ids.hash(id) });

@@ -225,6 +225,28 @@ fn fingerprints_and_refusals_match_the_documented_format() {
 }
 
 #[test]
+fn ids_are_hashes_from_level_6_on_and_older_texts_are_still_recognized() {
+    let mut rsm = plain();
+    rsm.set_feature_level(5);
+    let log = [open(1), with_id(1, 0, "old", 5), TestEntry::Level(6), with_id(1, 1, "order-17", 5)];
+    log.iter().for_each(|entry| drop(step(&mut rsm, 1, entry)));
+    let hash = 0x2e75e6f9_518966ca_271e6422_69e49478_u128.to_le_bytes();
+    let end = [&[0, 0][..], &hash, &[4, 1, 0], &[176, 31, 162, 93], &[0]].concat();
+    let mut bytes = snapshot(&rsm);
+    assert_eq!((bytes[0], &bytes[bytes.len() - end.len()..]), (11, &end[..]));
+
+    let mut restored = plain();
+    restored.restore_bytes(&bytes, &mut Vec::new()).expect("a valid snapshot");
+    restored.set_feature_level(6);
+    step(&mut restored, 1, &with_id(1, 2, "old", 5));
+    step(&mut restored, 1, &with_id(1, 3, "order-17", 5));
+    assert_eq!(restored.newest().map(|entry| entry.index), Some(4), "no retry is applied");
+
+    bytes[0] = 10;
+    assert!(plain().restore_bytes(&bytes, &mut Vec::new()).is_err());
+}
+
+#[test]
 fn a_state_of_an_old_version_is_saved_in_the_newest_one() {
     let diverged = SnapshotFields { diverged_at: 5, ..fields() };
     for (version, newest) in [(7, fields()), (8, diverged), (9, fields_with_clients())] {
