@@ -15,6 +15,8 @@ use super::in_flight::InFlight;
 
 /// Interval of the hellos and pings while the client needs the node, in microseconds.
 pub(super) const PING_US: u64 = 100_000;
+/// Their longest interval in an outage, in microseconds.
+const OUTAGE_PING_US: u64 = 300_000;
 /// Their interval at other times, in microseconds.
 const IDLE_PING_US: u64 = 1_000_000;
 /// The reason for the end of a connection whose node is silent.
@@ -22,13 +24,15 @@ pub(super) const SILENCE: &str = "does not answer";
 /// How often the allowed silence of a node can double. See `silence_factor`.
 const MAX_DOUBLINGS: u32 = 3;
 
-/// Returns the interval of the hellos or pings. `silent_us` is how long an answer has been overdue.
-pub(super) fn ping_interval_us(is_needed: bool, silent_us: Option<u64>) -> u64 {
-    match silent_us {
-        _ if is_needed => PING_US,
-        // Otherwise the pings of many idle clients could keep a late node from catching up.
-        Some(silent_us) => (silent_us / 2).clamp(PING_US, IDLE_PING_US),
-        None => IDLE_PING_US,
+/// Returns the interval of the hellos or pings. `needed_us` is how long the client has needed the node without
+/// a working leader, and `silent_us` how long an answer has been overdue.
+///
+/// It grows with both. Otherwise, the datagrams of many clients could keep late nodes from catching up.
+pub(super) fn ping_interval_us(needed_us: Option<u64>, silent_us: Option<u64>) -> u64 {
+    match (needed_us, silent_us) {
+        (Some(needed_us), _) => (needed_us / 3).clamp(PING_US, OUTAGE_PING_US),
+        (None, Some(silent_us)) => (silent_us / 2).clamp(PING_US, IDLE_PING_US),
+        (None, None) => IDLE_PING_US,
     }
 }
 
@@ -189,9 +193,14 @@ impl<T> NodeConnection<T> {
     }
 
     /// Sends what is due, and returns when to call it next.
-    pub(super) fn flush(&mut self, network: &mut impl Network, is_needed: bool, now: Time) -> Time {
+    pub(super) fn flush(
+        &mut self,
+        network: &mut impl Network,
+        needed_us: Option<u64>,
+        now: Time,
+    ) -> Time {
         let interval_us = |it: &NodeConnection<T>| {
-            ping_interval_us(is_needed, it.silent_since.map(|_| it.overdue_us(now)))
+            ping_interval_us(needed_us, it.silent_since.map(|_| it.overdue_us(now)))
         };
         if self.pinged_at.is_none_or(|at| now.since(at) >= interval_us(self)) {
             self.pinged_at = Some(now);

@@ -264,12 +264,16 @@ impl<T> Node<T> {
         &mut self,
         network: &mut impl Network,
         cluster_name: &str,
-        is_needed: bool,
+        needed_us: Option<u64>,
         now: Time,
     ) -> Time {
-        let ping_at = self.connection.as_mut().map(|it| it.flush(network, is_needed, now));
+        let ping_at = self.connection.as_mut().map(|it| it.flush(network, needed_us, now));
         let silent_us = self.search.silent_since.map(|at| now.since(at));
-        let interval_us = ping_interval_us(is_needed, silent_us);
+        // A hello to a suspended node is needed only if this node has lost the session.
+        let interval_us = match self.connection {
+            Some(_) => ping_interval_us(None, silent_us.map(|us| 2 * us)),
+            None => ping_interval_us(needed_us, silent_us),
+        };
         let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);
         self.search.greetings.iter_mut().map(flush).chain(ping_at).min().unwrap_or(Time(u64::MAX))
     }

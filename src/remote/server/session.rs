@@ -25,6 +25,9 @@ use super::ticket::Ticket;
 
 /// Replaces `IDLE_TIMEOUT_US` if a full node needs the place of the client, in microseconds. An idle client sends a ping each second.
 const IDLE_TIMEOUT_IF_FULL_US: u64 = 3_000_000;
+/// After its own pause, a node finds many pings of each client, and answers only one in this time. In
+/// microseconds.
+const MIN_PONG_INTERVAL_US: u64 = 50_000;
 /// A client is disconnected if more than this number of bytes waits for it.
 const MAX_UNSENT_BYTES: usize = 128 << 20;
 /// Approximate memory of a queued call without its value, in bytes.
@@ -87,6 +90,7 @@ pub(super) struct ClientSession {
     urgent_results: ResultQueue,
     results: ResultQueue,
     pub(super) heard_at: Time,
+    next_pong_at: Time,
     is_closed: bool,
     /// Whether its address has asked for another session since its start.
     has_successor: bool,
@@ -114,6 +118,7 @@ impl ClientSession {
             urgent_results: ResultQueue::default(),
             results: ResultQueue::default(),
             heard_at: now,
+            next_pong_at: now,
             is_closed: false,
             has_successor: false,
             is_node_crowded: false,
@@ -157,7 +162,11 @@ impl ClientSession {
                 _ => self.close(),
             }
         }
-        wants_pong
+        let is_due = wants_pong && now >= self.next_pong_at;
+        if is_due {
+            self.next_pong_at = now.plus(MIN_PONG_INTERVAL_US);
+        }
+        is_due
     }
 
     fn on_calls(&mut self, from: &mut Reader<'_>, host: &mut impl Host) -> Result<(), DecodeError> {
