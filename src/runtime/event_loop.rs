@@ -55,7 +55,6 @@ use super::remote::network::link_settings;
 use super::repair_files::RepairFiles;
 use super::resolver::Resolver;
 use super::resources::{NodeResources, SOCKET, check_machine_index};
-use super::spin_limit::SpinLimit;
 use super::status_publisher::StatusPublisher;
 use super::token_waits::TokenWaits;
 
@@ -99,7 +98,8 @@ pub(super) struct EventLoop<'a> {
     resolver: Resolver,
     logger: EventLogger<'a>,
     started_at: Moment,
-    spin_limit: SpinLimit,
+    /// Maximum time for which the loop checks for input before it sleeps.
+    max_spin_time: Duration,
     /// The socket may contain more datagrams.
     socket_ready: bool,
     /// Receiving failed. The next iteration tries again, because `mio` reports only new datagrams.
@@ -217,7 +217,7 @@ impl<'a> EventLoop<'a> {
             disk,
             logger,
             started_at,
-            spin_limit: SpinLimit::new(config.settings().busy_poll_us),
+            max_spin_time: Duration::from_micros(config.settings().busy_poll_us),
             socket_ready: true,
             retry_receive: false,
             has_socket_errors: false,
@@ -271,7 +271,6 @@ impl<'a> EventLoop<'a> {
                 self.engine.tick(now);
             }
             self.engine.flush(&mut self.output, now);
-            self.spin_limit.on_iteration(self.engine.status().last_index(), now);
             if let Err(reason) = self.process_output(now) {
                 return reason;
             }
@@ -340,9 +339,7 @@ impl<'a> EventLoop<'a> {
         if self.has_work(deadline) {
             return self.sleep(poll, events, deadline);
         }
-        let writing_since = self.engine.status().disk_busy_since();
-        let waited_us = writing_since.map(|since| self.now().since(since));
-        let mut spin = SpinWait::start(self.spin_limit.max_time(waited_us));
+        let mut spin = SpinWait::start(self.max_spin_time);
         while spin.spin(None) {
             self.poll_socket(poll, events, Some(Duration::ZERO))?;
             if self.has_work(deadline) {
@@ -501,12 +498,7 @@ impl<'a> EventLoop<'a> {
 
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
-            RunInput::Written(number) => {
-                if let Some(since) = self.engine.status().disk_busy_since() {
-                    self.spin_limit.on_written(now.since(since));
-                }
-                self.engine.written(number, now);
-            }
+            RunInput::Written(number) => self.engine.written(number, now),
             RunInput::EntriesRead(entries) => self.engine.entries_read(entries),
             RunInput::FreeDisk(bytes) => self.engine.set_free_disk(bytes, now),
             RunInput::Saved => {
@@ -1089,35 +1081,6 @@ mod tests {
             flush(&mut event_loop, Time(3_000));
             assert_eq!(stalled_since_us(), expected);
         }
-    }
-
-    #[test]
-    fn the_duration_of_a_write_reaches_the_spin_limit() {
-        let dir = TempDir::new("spin");
-        let (config, poll, mailbox) = durable_node(&dir);
-        let mut event_loop = start(&config, &poll, &mailbox);
-        commit_first_command(&mut event_loop);
-        event_loop.spin_limit = SpinLimit::new(100);
-        request_command(&mut event_loop, Time(1_000));
-        flush(&mut event_loop, Time(1_000));
-        let written = next_run_input(&event_loop);
-        assert!(event_loop.take_run_input(written, Time(1_200)).is_ok());
-        assert_eq!(event_loop.spin_limit.max_time(Some(0)), Duration::from_micros(500));
-    }
-
-    #[test]
-    fn the_end_of_the_log_reaches_the_spin_limit() {
-        let (config, mut poll, mailbox) = single_node();
-        let own_mailbox = Arc::clone(&mailbox);
-        let config = config.on_commit(move |_, _| own_mailbox.request_stop());
-        let mut event_loop = start(&config, &poll, &mailbox);
-        event_loop.spin_limit = SpinLimit::new(100);
-        (0..64).for_each(|_| request_command(&mut event_loop, Time(0)));
-        event_loop.run(&mut poll);
-        // Entries that the limit has not seen would count as a new batch, and raise it.
-        let last_index = event_loop.engine.cluster().raft().log().last_index();
-        event_loop.spin_limit.on_iteration(last_index, Time(u64::MAX));
-        assert_eq!(event_loop.spin_limit.max_time(None), Duration::from_micros(100));
     }
 
     /// The datagrams are sent in groups. Single ones would not fit into the default buffer of

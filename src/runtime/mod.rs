@@ -14,7 +14,7 @@
 //! | `remote` | `Remote`, its thread, and the thread that serves it in a node |
 //! | `access`, `mailbox` | the checks of a request, and the data that a node shares with its threads |
 //! | `resources`, `open_storage`, `shortage_retry` | the start and the restart |
-//! | `event_loop`, `batching`, `spin_limit`, `forwarded_check` | the main thread |
+//! | `event_loop`, `batching`, `forwarded_check` | the main thread |
 //! | `status_publisher`, `published`, `token_waits`, `logging`, `state_warnings` | the status, log lines and events |
 //! | `apply_thread`, `slow_callbacks`, `stopwatch` | the thread of the state machine |
 //! | `repair_files`, `temporary_file` | the snapshots of a repair, and of a backup |
@@ -45,7 +45,6 @@ mod resolver;
 mod resources;
 mod shortage_retry;
 mod slow_callbacks;
-mod spin_limit;
 mod state_warnings;
 mod status_publisher;
 mod stopwatch;
