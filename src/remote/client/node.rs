@@ -271,7 +271,7 @@ impl<T> Node<T> {
         let silent_us = self.search.silent_since.map(|at| now.since(at));
         // A hello to a suspended node is needed only if this node has lost the session.
         let interval_us = match self.connection {
-            Some(_) => ping_interval_us(None, silent_us.map(|us| 2 * us)),
+            Some(_) => ping_interval_us(None, silent_us),
             None => ping_interval_us(needed_us, silent_us),
         };
         let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);
