@@ -86,7 +86,7 @@ pub(super) struct Link {
     header: Header,
     pub(super) address: SocketAddr,
     /// The shortest smoothed round trip time so far, in microseconds.
-    min_round_trip_us: u64,
+    pub(super) min_round_trip_us: u64,
 }
 
 impl Link {

@@ -52,7 +52,7 @@ pub(super) const MAX_CLIENTS: usize = 1_024;
 pub(super) const IDLE_TIMEOUT_US: u64 = 10_000_000;
 /// A client gives up a node that is silent for two election timeouts, but not before this time, in
 /// microseconds. It waits longer after it has repeated a query or a long call.
-pub(super) const MIN_SILENCE_US: u64 = 600_000;
+pub(crate) const MIN_SILENCE_US: u64 = 600_000;
 /// Maximum number of unanswered calls on one connection.
 pub(super) const MAX_IN_FLIGHT: Limit<usize> = Limit::new(8_192, 16..=32);
 /// A message gets no further calls or results when it has this length, in bytes.

@@ -42,6 +42,7 @@ use crate::threads::spin_wait::SpinWait;
 use crate::threads::yielding::try_yield;
 use crate::transport::datagram_batch::DatagramBatch;
 use crate::types::ids::{BootId, Index, NodeId, NodeInstance, Time};
+use crate::types::role::Role;
 use crate::types::snapshot::Snapshot;
 
 use super::apply_thread::{ApplyThread, ThreadEnded};
@@ -239,6 +240,7 @@ impl<'a> EventLoop<'a> {
         let (mut gatherer, mut cork) = (BatchGatherer::default(), Cork::default());
         let doorbell = &*self.mailbox.queue.doorbell;
         doorbell.set_corked(false);
+        let mut woke_at = self.now();
         loop {
             self.engine.set_trace_level(self.logger.trace_level());
             let waits_end_at = self.token_waits.deadline(self.publisher.token());
@@ -252,7 +254,11 @@ impl<'a> EventLoop<'a> {
                 self.engine.set_log_syncs(disk.log_syncs(), now);
             }
             self.forwarded_check.on_iteration();
+            // A pause can interrupt the wait before it has seen the datagrams.
+            self.socket_ready |= self.gate.on_wake(now.since(deadline.max(woke_at)), now);
+            woke_at = now;
             self.take_datagrams(now);
+            self.gate.on_received(self.socket_ready, now);
             self.take_socket_errors(now);
             self.gate.start_server(&self.socket);
             let (flushes, mut sent) = (cork.flushes(doorbell, now), 0);
@@ -468,6 +474,7 @@ impl<'a> EventLoop<'a> {
                     }
                     if let Err(SnapshotFailure::Storage(reason)) = &*result {
                         self.logger.log_snapshot_shortage(DelayedWork::Snapshot, reason);
+                        self.make_room_for_snapshot();
                     }
                     self.engine.snapshot_written(*result);
                 }
@@ -496,6 +503,12 @@ impl<'a> EventLoop<'a> {
         Ok(requests)
     }
 
+    fn make_room_for_snapshot(&self) {
+        if let Some(disk) = &self.disk {
+            disk.remove_spares();
+        }
+    }
+
     fn take_run_input(&mut self, input: RunInput, now: Time) -> Result<(), StopReason> {
         match input {
             RunInput::Written(number) => self.engine.written(number, now),
@@ -513,6 +526,7 @@ impl<'a> EventLoop<'a> {
                     Err(error) => {
                         let reason = error.to_string();
                         self.logger.log_snapshot_shortage(DelayedWork::Transfer, &reason);
+                        self.make_room_for_snapshot();
                     }
                 }
                 self.engine.part_stored(id, result);
@@ -528,7 +542,12 @@ impl<'a> EventLoop<'a> {
                 }
                 self.engine.resolved(&name, addresses);
             }
-            RunInput::Shortage(work, reason) => self.logger.log_shortage(work, reason),
+            RunInput::Shortage(work, reason) => {
+                if work != DelayedWork::Log && reason.is_some() {
+                    self.make_room_for_snapshot();
+                }
+                self.logger.log_shortage(work, reason);
+            }
             RunInput::FileMissing(path) => self.logger.log_missing_file(&path),
             RunInput::Crash => return Err(StopReason::Failed("a test has crashed it".to_string())),
             RunInput::DiskFailed(reason) => {
@@ -598,6 +617,9 @@ impl<'a> EventLoop<'a> {
         // The status is published before the events, so that it includes the changes that they
         // report.
         self.publisher.publish(&mut self.engine, !self.output.trace.is_empty(), now);
+        if self.engine.status().role() == Role::Leader {
+            self.gate.on_leading(self.engine.status().term());
+        }
         let token = self.publisher.token();
         self.token_waits.answer(self.engine.status(), token, &mut self.output.results, now);
         self.logger.log(&self.engine, &mut self.output.trace);

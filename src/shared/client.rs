@@ -61,7 +61,7 @@ impl SharedClient {
     }
 
     /// Returns a client whose locks, jobs and held keys end if it cannot renew them for this time,
-    /// which is at least 100 ms. A thread renews them after each quarter of it.
+    /// which is at least 100 ms. A thread renews them after each sixth of it.
     ///
     /// At a member, the lease replaces the failure detector. Its locks then survive short pauses.
     ///

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 
 use crate::api::reply::RequestResult;
+use crate::remote::call::Lane;
 use crate::remote::link::{Link, Network};
 use crate::remote::wire::{self, BATCH_BYTES, IDLE_TIMEOUT_US, MessageKind, Pong};
 use crate::types::encoding::DecodeError;
@@ -15,24 +16,38 @@ use super::in_flight::InFlight;
 
 /// Interval of the hellos and pings while the client needs the node, in microseconds.
 pub(super) const PING_US: u64 = 100_000;
-/// Their longest interval in an outage, in microseconds.
-const OUTAGE_PING_US: u64 = 300_000;
+/// Their longest interval in an outage, and their interval for `Need::Contact`, in microseconds.
+pub(super) const SLOW_PING_US: u64 = 300_000;
 /// Their interval at other times, in microseconds.
 const IDLE_PING_US: u64 = 1_000_000;
+/// Time for which a node that returns without a leader gets no calls, in microseconds.
+const ELECTION_WAIT_US: u64 = 500_000;
 /// The reason for the end of a connection whose node is silent.
 pub(super) const SILENCE: &str = "does not answer";
 /// How often the allowed silence of a node can double. See `silence_factor`.
 const MAX_DOUBLINGS: u32 = 3;
 
-/// Returns the interval of the hellos or pings. `needed_us` is how long the client has needed the node without
-/// a working leader, and `silent_us` how long an answer has been overdue.
+/// How much the client needs a node.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Need {
+    None,
+    /// The client may need it soon, or has only watches there. Each client with a lock has a watch.
+    Contact,
+    /// Calls wait for it, and have been without a working leader for this time.
+    Answers {
+        searched_us: u64,
+    },
+}
+
+/// Returns the interval of the hellos or pings. `silent_us` is how long an answer has been overdue.
 ///
-/// It grows with both. Otherwise, the datagrams of many clients could keep late nodes from catching up.
-pub(super) fn ping_interval_us(needed_us: Option<u64>, silent_us: Option<u64>) -> u64 {
-    match (needed_us, silent_us) {
-        (Some(needed_us), _) => (needed_us / 3).clamp(PING_US, OUTAGE_PING_US),
-        (None, Some(silent_us)) => (silent_us / 2).clamp(PING_US, IDLE_PING_US),
-        (None, None) => IDLE_PING_US,
+/// It grows in an outage. Otherwise, the datagrams of many clients could keep late nodes from catching up.
+pub(super) fn ping_interval_us(need: Need, silent_us: Option<u64>) -> u64 {
+    match (need, silent_us) {
+        (Need::Answers { searched_us }, _) => searched_us.clamp(PING_US, SLOW_PING_US),
+        (Need::Contact, _) => SLOW_PING_US,
+        (Need::None, Some(silent_us)) => (silent_us / 2).clamp(PING_US, IDLE_PING_US),
+        (Need::None, None) => IDLE_PING_US,
     }
 }
 
@@ -48,10 +63,11 @@ pub(super) struct NodeConnection<T> {
     pinged_at: Option<Time>,
     /// When the oldest ping was sent after which nothing has arrived.
     silent_since: Option<Time>,
-    /// Whether the node has been silent for too long, and no pong has arrived since.
+    /// Whether the node has been silent for too long, and no pong has resumed the connection since.
     pub(super) is_suspended: bool,
-    /// The time to the welcome or to the first pong, in microseconds. It is the shorter one, because a
-    /// loss makes one of them longer.
+    /// When the first pong after the last silence has arrived.
+    back_at: Option<Time>,
+    /// The shortest round trip time so far, in microseconds. A loss makes some of them longer.
     pub(super) round_trip_us: u64,
     next_message: u64,
     /// Why the connection has ended, as the rest of a sentence about the node.
@@ -74,6 +90,7 @@ impl<T> NodeConnection<T> {
             pinged_at: None,
             silent_since: None,
             is_suspended: false,
+            back_at: None,
             round_trip_us,
             next_message: 0,
             loss: None,
@@ -107,9 +124,6 @@ impl<T> NodeConnection<T> {
         now: Time,
     ) {
         let Some(messages) = self.link.receive(datagram, now) else { return };
-        if self.pong.is_none() && !self.is_suspended {
-            self.round_trip_us = self.round_trip_us.min(now.since(self.opened_at));
-        }
         self.silent_since = None;
         for message in messages {
             if self.on_message(&message, &mut on_result, now).is_err() {
@@ -135,10 +149,7 @@ impl<T> NodeConnection<T> {
                 }
             }
             MessageKind::Pong => {
-                self.pong = Some((now, Pong::decode(from)?));
-                if std::mem::take(&mut self.is_suspended) {
-                    self.opened_at = now;
-                }
+                self.on_pong(Pong::decode(from)?, now);
             }
             MessageKind::Close => self.loss = Some("has closed the connection"),
             _ => return Err(DecodeError::Kind),
@@ -146,9 +157,25 @@ impl<T> NodeConnection<T> {
         Ok(())
     }
 
+    fn on_pong(&mut self, pong: Pong, now: Time) {
+        // The first pong follows the welcome, and needs no ping.
+        self.pinged_at.get_or_insert(now);
+        if self.is_suspended {
+            // An election usually follows an outage. Calls that moved here would have to move again.
+            let back_us = now.since(*self.back_at.get_or_insert(now));
+            if !pong.has_leader() && back_us < ELECTION_WAIT_US {
+                return;
+            }
+            self.is_suspended = false;
+            self.opened_at = now;
+        }
+        self.pong = Some((now, pong));
+    }
+
     /// Processes the timeouts, which can suspend the connection. Returns the reason if it has ended.
     pub(super) fn update(&mut self, max_silence_us: u64, now: Time) -> Option<&'static str> {
         self.link.update(now);
+        self.round_trip_us = self.round_trip_us.min(self.link.min_round_trip_us);
         let overdue_us = self.overdue_us(now);
         // The first comparison avoids a visit of all calls in each iteration.
         let is_silent =
@@ -156,8 +183,12 @@ impl<T> NodeConnection<T> {
         if is_silent {
             self.is_suspended = true;
             self.pong = None;
+            self.back_at = None;
         }
-        self.loss.or((is_silent && overdue_us > IDLE_TIMEOUT_US).then_some(SILENCE))
+        // A change now ends with `Unknown`, and the link must not deliver it later.
+        let has_change = || self.calls.iter().any(|open| open.call.lane() == Lane::Change);
+        let has_ended = is_silent && (overdue_us > IDLE_TIMEOUT_US || has_change());
+        self.loss.or(has_ended.then_some(SILENCE))
     }
 
     /// Returns the factor for the allowed silence. It doubles from the third attempt of a costly call on.
@@ -193,14 +224,9 @@ impl<T> NodeConnection<T> {
     }
 
     /// Sends what is due, and returns when to call it next.
-    pub(super) fn flush(
-        &mut self,
-        network: &mut impl Network,
-        needed_us: Option<u64>,
-        now: Time,
-    ) -> Time {
+    pub(super) fn flush(&mut self, network: &mut impl Network, need: Need, now: Time) -> Time {
         let interval_us = |it: &NodeConnection<T>| {
-            ping_interval_us(needed_us, it.silent_since.map(|_| it.overdue_us(now)))
+            ping_interval_us(need, it.silent_since.map(|_| it.overdue_us(now)))
         };
         if self.pinged_at.is_none_or(|at| now.since(at) >= interval_us(self)) {
             self.pinged_at = Some(now);

@@ -16,11 +16,25 @@ pub(super) struct Greeting {
     cookie: u64,
     /// When the first and the last hello with this cookie were sent.
     sent_at: Option<(Time, Time)>,
+    /// The shortest time from such a first hello to its answer, in microseconds.
+    round_trip_us: u64,
+    /// The instance that has answered. It is new after each start of the node.
+    pub(super) listener: Option<NodeInstance>,
+    /// No hello is sent before this time.
+    pub(super) paused_until: Time,
 }
 
 impl Greeting {
     pub(super) fn new(identity: Identity, address: SocketAddr) -> Greeting {
-        Greeting { identity, address, cookie: 0, sent_at: None }
+        Greeting {
+            identity,
+            address,
+            cookie: 0,
+            sent_at: None,
+            round_trip_us: u64::MAX,
+            listener: None,
+            paused_until: Time(0),
+        }
     }
 
     pub(super) fn instance(&self) -> NodeInstance {
@@ -32,12 +46,17 @@ impl Greeting {
     }
 
     /// Returns the message in a datagram, unless it repeats the last challenge.
-    pub(super) fn on_datagram(&mut self, datagram: &mut [u8]) -> Option<Handshake> {
-        let (_, message) = self.identity.open(datagram)?;
-        match message {
-            Handshake::Challenge { cookie } if cookie == self.cookie => return None,
-            Handshake::Challenge { cookie } => (self.cookie, self.sent_at) = (cookie, None),
-            _ => {}
+    pub(super) fn on_datagram(&mut self, datagram: &mut [u8], now: Time) -> Option<Handshake> {
+        let (listener, message) = self.identity.open(datagram)?;
+        self.listener = Some(listener);
+        if matches!(message, Handshake::Challenge { cookie } if cookie == self.cookie) {
+            return None;
+        }
+        if let Some((first, _)) = self.sent_at {
+            self.round_trip_us = self.round_trip_us.min(now.since(first));
+        }
+        if let Handshake::Challenge { cookie } = message {
+            (self.cookie, self.sent_at) = (cookie, None);
         }
         Some(message)
     }
@@ -49,10 +68,9 @@ impl Greeting {
         settings: &LinkSettings,
         now: Time,
     ) -> NodeConnection<T> {
-        let round_trip_us = self.sent_at.map_or(0, |(first, _)| now.since(first));
         let instance = self.identity.instance;
         let link = Link::new(self.identity, (self.address, session), settings);
-        NodeConnection::new(instance, link, round_trip_us, now)
+        NodeConnection::new(instance, link, self.round_trip_us, now)
     }
 
     /// Sends a hello if it is due, and returns when to call it next.
@@ -63,6 +81,9 @@ impl Greeting {
         interval_us: u64,
         now: Time,
     ) -> Time {
+        if now < self.paused_until {
+            return self.paused_until;
+        }
         if let Some((_, last)) = self.sent_at.filter(|(_, last)| now.since(*last) < interval_us) {
             return last.plus(interval_us);
         }

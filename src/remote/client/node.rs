@@ -13,7 +13,7 @@ use crate::types::ids::{NodeInstance, Time};
 use crate::types::membership::address::NodeAddress;
 
 use super::calls::{OpenCall, Waiting};
-use super::connection::{NodeConnection, PING_US, SILENCE, ping_interval_us};
+use super::connection::{Need, NodeConnection, PING_US, SILENCE, ping_interval_us};
 use super::greeting::Greeting;
 
 /// Time after which a node is asked again that has refused the client, or whose name has no address.
@@ -24,6 +24,9 @@ const RESOLVE_US: u64 = 10 * PING_US;
 /// Time for which the client stays with a node that has no leader and may be the wrong one, in
 /// microseconds.
 const MAX_DOUBT_US: u64 = 3_000_000;
+/// Time that a ping gets to resume a suspended connection before the next hello, in microseconds. A hello costs
+/// the node much more.
+const RESUME_US: u64 = 5 * PING_US;
 /// Maximum number of socket addresses of one name. The client greets all of them at once.
 const MAX_GREETINGS: usize = 16;
 
@@ -41,6 +44,8 @@ pub(super) struct Node<T> {
     pub(super) called_at: Option<Time>,
     pub(super) waiting_since: Time,
     search: Search,
+    /// `Greeting::listener` of the last connection.
+    listener: Option<NodeInstance>,
     /// A suspended connection that a new one has replaced, until `update` returns its calls.
     replaced: Option<NodeConnection<T>>,
     /// See `may_have_moved`.
@@ -72,6 +77,7 @@ impl<T> Node<T> {
             called_at: None,
             waiting_since: Time(0),
             search: Search::default(),
+            listener: None,
             replaced: None,
             doubted_since: None,
         }
@@ -134,9 +140,19 @@ impl<T> Node<T> {
         let Some(position) = greetings.iter().position(|it| it.instance() == to) else {
             return false;
         };
-        match greetings[position].on_datagram(datagram) {
-            Some(Handshake::Challenge { .. }) => self.search.silent_since = Some(now),
+        match greetings[position].on_datagram(datagram, now) {
+            Some(Handshake::Challenge { .. }) => {
+                self.search.silent_since = Some(now);
+                // The node is back. Unless it has restarted, a ping should resume the session.
+                let has_restarted = greetings[position].listener != self.listener;
+                if let Some(suspended) = self.connection.as_mut().filter(|_| !has_restarted) {
+                    suspended.forget_pong();
+                    greetings[position].paused_until =
+                        now.plus(suspended.round_trip_us + RESUME_US);
+                }
+            }
             Some(Handshake::Welcome(session)) => {
+                self.listener = greetings[position].listener;
                 let opened = greetings.remove(position).open(session, settings, now);
                 self.replaced = self.connection.replace(opened);
                 self.stop_search();
@@ -197,7 +213,8 @@ impl<T> Node<T> {
             return Some(replaced.close(network, now));
         }
         let loss = self.connection.as_mut()?.update(max_silence_us, now);
-        if let Some(loss) = loss.or_else(|| self.may_have_moved(now).then_some("has no leader")) {
+        let loss = loss.or_else(|| self.may_have_moved(now).then_some("has no leader"));
+        if let Some(loss) = loss {
             self.on_lost(loss, now);
             return self.connection.take().map(|connection| connection.close(network, now));
         }
@@ -264,15 +281,15 @@ impl<T> Node<T> {
         &mut self,
         network: &mut impl Network,
         cluster_name: &str,
-        needed_us: Option<u64>,
+        need: Need,
         now: Time,
     ) -> Time {
-        let ping_at = self.connection.as_mut().map(|it| it.flush(network, needed_us, now));
+        let ping_at = self.connection.as_mut().map(|it| it.flush(network, need, now));
         let silent_us = self.search.silent_since.map(|at| now.since(at));
         // A hello to a suspended node is needed only if this node has lost the session.
         let interval_us = match self.connection {
-            Some(_) => ping_interval_us(None, silent_us),
-            None => ping_interval_us(needed_us, silent_us),
+            Some(_) => RESUME_US,
+            None => ping_interval_us(need, silent_us),
         };
         let flush = |it: &mut Greeting| it.flush(network, cluster_name, interval_us, now);
         self.search.greetings.iter_mut().map(flush).chain(ping_at).min().unwrap_or(Time(u64::MAX))

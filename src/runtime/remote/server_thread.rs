@@ -44,6 +44,8 @@ pub(super) enum ServerInput {
     Datagram(Vec<u8>, SocketAddr),
     /// This call has a result, or with `None` the oldest command.
     Answered(Option<Ticket>),
+    /// See `Server::announce`.
+    Announce,
     Stop,
 }
 
@@ -259,6 +261,7 @@ pub(super) fn run(
                     }
                 }
                 ServerInput::Answered(None) => {}
+                ServerInput::Announce => server.announce(&host, started_at.elapsed()),
                 ServerInput::Stop => is_stopping = true,
             }
         }

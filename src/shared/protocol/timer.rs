@@ -30,8 +30,9 @@ pub struct Limits {
 
 impl Limits {
     /// The cluster time never runs faster than the clocks, so the lease lasts longer than `total`.
+    /// The default lease survives an outage of 2 s, and leaves 0.9 s for the election and the renewal.
     pub fn of_lease(ttl: Duration) -> Limits {
-        Limits { interval: ttl / 4, validity: ttl / 4 * 3, grace: ttl / 4 }
+        Limits { interval: ttl / 6, validity: ttl / 4 * 3, grace: ttl / 4 }
     }
 
     /// The claim survives two rounds of an election, and pauses that are shorter than about the
@@ -202,7 +203,7 @@ mod tests {
     #[test]
     fn a_lost_claim_is_not_confirmed_again_and_is_released_after_the_grace_period() {
         let mut timer = held(Limits::of_lease(ms(400)));
-        assert_eq!(timer.confirm_at(), Some(ms(100)));
+        assert_eq!(timer.confirm_at(), Some(ms(400) / 6));
         // This reply is the first input after the deadline.
         timer.on_confirmed(ms(290), ms(300));
         assert_eq!(timer.time_left(ms(300)), ms(0));
@@ -213,7 +214,7 @@ mod tests {
     #[test]
     fn a_waiter_survives_an_outage_but_needs_a_confirmation_to_start() {
         let mut timer = ClaimTimer::new(Limits::of_lease(ms(400)), ms(0));
-        assert_eq!(timer.confirm_at(), Some(ms(100)));
+        assert_eq!(timer.confirm_at(), Some(ms(400) / 6));
         assert_eq!(timer.start(true, ms(9_000)), Start::NeedsConfirmation);
         timer.on_confirmed(ms(9_000), ms(9_200));
         assert_eq!(timer.start(false, ms(9_200)), Start::NeedsConfirmation);

@@ -196,11 +196,11 @@ fn a_query_or_a_long_command_ends_although_it_keeps_its_node_silent() {
     for (request, silence_us, outcome) in [
         (Request::query(&()), 4 * SECOND, "ok"),
         (long, 4 * SECOND, "ok"),
-        // A short command, or a longer silence, still ends the connection.
+        // A short command, or a longer silence, still moves the call to another node.
         (short, 2 * SECOND, "pending"),
         (Request::query(&()), 6 * SECOND, "pending"),
     ] {
-        let mut world = World::new(1);
+        let mut world = World::new(3);
         let call = world.request(request, HOUR);
         for _ in 0..8 {
             world.run(SECOND);
