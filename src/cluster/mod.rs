@@ -180,6 +180,11 @@ impl Cluster {
             cx,
         };
         cluster.restore_from_snapshot();
+        // No other node can lead, so it would be useless to wait for the election timeout.
+        let has_one_member = cluster.cx.members().is_some_and(|it| it.members.len() == 1);
+        if has_one_member && cluster.cx.config.others.is_empty() {
+            cluster.cx.raft.expire_election_timer(now);
+        }
         cluster
     }
 

@@ -527,6 +527,11 @@ impl Raft {
         self.election_timer.repeats_requests_at = now.plus(self.config.heartbeat_us);
     }
 
+    /// Lets the next tick start an election, if this node may.
+    pub fn expire_election_timer(&mut self, now: Time) {
+        self.election_timer.deadline = now;
+    }
+
     /// Becomes a follower without a known leader, in the current term.
     pub fn step_down(&mut self, why: &str, now: Time) {
         self.become_follower(self.hard_state.term, None, now, why);

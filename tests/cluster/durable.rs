@@ -187,6 +187,16 @@ fn the_first_node_of_a_growing_cluster_returns_to_it() {
 
 /// Only one node can use a folder. A second one is rejected with the path, and the first one
 /// continues. The folder can be used again after the first node is stopped.
+#[test]
+fn the_only_node_of_a_cluster_leads_without_waiting_for_its_election_timeout() {
+    let folder = TempDir::new();
+    let keys = json!({"data_dir": folder.path(), "election_timeout_ms": [20_000, 30_000]});
+    let config = single_node_config().with(keys).expect("valid keys");
+    let first = ask(&start_node(&config, "single"), json!(1)).index;
+    let second = Request::from(json!(2)).within(std::time::Duration::from_secs(10));
+    assert!(ask(&start_node(&config, "single"), second).index > first);
+}
+
 /// Pitfall: node-started-twice.
 #[test]
 fn folder_can_be_used_by_only_one_node() {
