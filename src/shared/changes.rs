@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join;
 use serde::de::DeserializeOwned;
 
 use crate::client::Handle;
@@ -73,25 +74,29 @@ pub(super) struct Watcher {
 }
 
 /// The pages that a read has received.
-#[derive(Default)]
-struct Pages {
+struct Pages<V> {
     version: u64,
     is_complete: bool,
-    /// The last change of each key. A key that has changed between two pages appears in both.
-    newest: BTreeMap<Text, Change>,
+    /// The last value of each key, or `None` if it was removed. A key that has changed between two pages
+    /// appears in both.
+    newest: BTreeMap<Text, Option<Result<Versioned<V>, Error>>>,
 }
 
-impl Pages {
-    fn add(&mut self, page: Page) {
+impl<V: DeserializeOwned> Pages<V> {
+    fn new(is_complete: bool) -> Pages<V> {
+        Pages { version: 0, is_complete, newest: BTreeMap::new() }
+    }
+
+    fn add(&mut self, map: &str, page: Page) {
         if page.is_reset {
-            *self = Pages { is_complete: true, ..Pages::default() };
+            *self = Pages::new(true);
         }
         self.version = page.after.max(page.base);
-        for change in page.items {
-            match change.value {
+        for Change { key, version, value } in page.items {
+            match value.map(|json| Versioned::decode(map, &key, version, &json)) {
                 // Otherwise, keys that come and go would add up.
-                None if self.is_complete => self.newest.remove(&change.key),
-                _ => self.newest.insert(change.key.clone(), change),
+                None if self.is_complete => self.newest.remove(&key),
+                value => self.newest.insert(key, value),
             };
         }
     }
@@ -109,7 +114,7 @@ impl Watcher {
                 continue;
             }
             match read? {
-                Some(all) if all.is_complete || !all.newest.is_empty() => return self.decode(all),
+                Some(all) if all.is_complete || !all.newest.is_empty() => return self.collect(all),
                 // Only other keys have changed. If the time had passed, the read was linearizable.
                 Some(all) => since = time.map(|()| all.version)?,
                 None => {}
@@ -118,17 +123,21 @@ impl Watcher {
     }
 
     /// Returns all pages as one, or `None` if nothing has changed for a few seconds.
-    async fn read(&self, wait: &Wait, since: u64) -> Result<Option<Pages>, Error> {
+    async fn read<V: DeserializeOwned>(
+        &self,
+        wait: &Wait,
+        since: u64,
+    ) -> Result<Option<Pages<V>>, Error> {
         let check_read_time = self.requester.timer();
         let Some(mut page) = self.first_page(wait, since).await? else { return Ok(None) };
         // A watch may have used its time for the wait, so its pages get the time of a request.
         let check_watch_time = wait.requester.timer();
         // The first page has followed the commands of the client.
-        let (requester, mut all) = (wait.requester.with(Handle::detached), Pages::default());
+        let (requester, mut all) = (wait.requester.with(Handle::detached), Pages::new(false));
         loop {
             let Page { after, base, has_more, pinned_at, .. } = page;
-            all.add(page);
             let (true, WatchedKeys::Prefix(prefix)) = (has_more, &self.keys) else {
+                all.add(&self.map, page);
                 return Ok(Some(all));
             };
             if since == 0 { check_read_time() } else { check_watch_time() }?;
@@ -136,7 +145,10 @@ impl Watcher {
             let prefix = prefix.clone();
             let pinned_at = pinned_at.unwrap_or(0);
             let query = Query::Changes { map, prefix, after, base, pinned_at };
-            let Some(next) = requester.try_ask(&query).await? else { return Ok(Some(all)) };
+            // The next page is on its way while this one is decoded.
+            let (next, ()) =
+                join(requester.try_ask(&query), async { all.add(&self.map, page) }).await;
+            let Some(next) = next? else { return Ok(Some(all)) };
             page = next;
         }
     }
@@ -157,12 +169,12 @@ impl Watcher {
         }
     }
 
-    fn decode<V: DeserializeOwned>(&self, pages: Pages) -> Result<Changes<V>, Error> {
+    fn collect<V>(&self, pages: Pages<V>) -> Result<Changes<V>, Error> {
         let (changed, removed, other_types) = Default::default();
         let Pages { version, is_complete, newest } = pages;
         let mut changes = Changes { version, is_complete, changed, removed, other_types };
-        for Change { key, version, value } in newest.into_values() {
-            match value.as_ref().map(|json| Versioned::decode(&self.map, &key, version, json)) {
+        for (key, value) in newest {
+            match value {
                 Some(Ok(item)) => _ = changes.changed.insert(key.to_string(), item),
                 Some(Err(_)) if self.skips_other_types => {
                     _ = changes.other_types.insert(key.to_string())
