@@ -59,7 +59,9 @@ impl EntryIndex {
 
     /// Records a frame that truncates the log after `prev_index`, and appends `count` entries.
     pub(super) fn add(&mut self, frame: Frames, prev_index: Index, count: usize) {
-        while self.spans.pop_back_if(|span| span.first > prev_index).is_some() {}
+        while self.spans.back().is_some_and(|span| span.first > prev_index) {
+            self.spans.pop_back();
+        }
         let last = Index(prev_index.0 + count as u64);
         if let Some(span) = self.spans.back_mut() {
             span.last = prev_index;
@@ -77,7 +79,9 @@ impl EntryIndex {
 
     /// Records that the segments before this one are no longer part of the log.
     pub(super) fn remove_before(&mut self, segment: u64) {
-        while self.spans.pop_front_if(|span| span.frames.segment < segment).is_some() {}
+        while self.spans.front().is_some_and(|span| span.frames.segment < segment) {
+            self.spans.pop_front();
+        }
     }
 
     /// Returns the entries from `from` to the end of its span, or none if the log lacks this entry.

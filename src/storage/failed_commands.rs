@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::api::error::Error;
 use crate::raft::PersistedState;
 use crate::types::ids::{Index, Term};
-use crate::types::log_entry::{LogEntry, Payload};
+use crate::types::log_entry::Payload;
 use crate::types::operation::Operation;
 
 use super::error::{IoContext, StorageError};
@@ -193,13 +193,17 @@ fn command_term(saved: &PersistedState, index: Index) -> Result<Term, &'static s
     if saved.snapshot.as_ref().is_some_and(|snapshot| index <= snapshot.id.index) {
         return Err(COVERED);
     }
-    let LogEntry { term, payload } = saved.log.entry(index).ok_or("this log does not have it")?;
-    if let Payload::Client(bytes) = payload
-        && let Some(Operation::Command(_)) = Operation::decode(bytes)
-    {
-        return Ok(*term);
-    }
-    Err("it is no command")
+    let term = saved.log.term_at(index).filter(|_| saved.log.contains(index));
+    let term = term.ok_or("this log does not have it")?;
+    let is_command = match saved.log.entry(index).map(|entry| &entry.payload) {
+        Some(Payload::Client(bytes)) => {
+            matches!(Operation::decode(bytes), Some(Operation::Command(_)))
+        }
+        Some(Payload::Internal(_)) => false,
+        // Only client entries stay on the disk. `skip` has read this one before it wrote its mark.
+        None => true,
+    };
+    if is_command { Ok(term) } else { Err("it is no command") }
 }
 
 fn skip_name((index, term): (Index, Term)) -> String {

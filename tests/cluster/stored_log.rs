@@ -1,8 +1,8 @@
 //! A log on disk that is longer than its part in memory.
 
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use kontiki::{BoxError, Entry, Health, Request, StateMachine};
 use serde_json::{Value, json};
@@ -98,4 +98,47 @@ fn a_node_applies_its_stored_entries_after_a_crash() {
     cluster.kill(0);
     cluster.restart(0);
     assert_eq!(state(cluster.node(0)), 80 * VALUE_BYTES);
+}
+
+/// Panics at a command with one byte, when the test has unlocked it.
+struct Poisoned(Arc<Mutex<()>>);
+
+impl StateMachine for Poisoned {
+    fn apply(&mut self, entry: &Entry) -> Value {
+        if entry.bytes().len() == 1 {
+            drop(self.0.lock());
+            panic!("poison");
+        }
+        json!(null)
+    }
+    fn query(&self, _: &Value) -> Value {
+        json!(null)
+    }
+    fn snapshot(&self) -> Result<Vec<u8>, BoxError> {
+        Ok(Vec::new())
+    }
+    fn restore(&mut self, _: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
+#[test]
+fn a_command_can_be_skipped_although_it_is_no_longer_in_memory() {
+    let gate = Arc::<Mutex<()>>::default();
+    let of_machine = Arc::clone(&gate);
+    let machine = move |_: &str| Poisoned(Arc::clone(&of_machine));
+    let builder = ClusterBuilder::voters(1).durable();
+    let mut cluster = builder.configure(move |it| it.state_machine(machine.clone())).start();
+    let poison = ask(cluster.node(0), json!(10)).index + 1;
+    let closed = gate.lock().unwrap();
+    for length in [1].into_iter().chain([VALUE_BYTES; 50]) {
+        drop(cluster.node(0).client_request(Request::bytes(vec![7; length])).unwrap());
+    }
+    until("the commits", || cluster.status_of(0).commit_index >= poison + 50);
+    drop(closed);
+    until("the failure", || matches!(cluster.status_of(0).health(), Health::Failed { .. }));
+    cluster.drop_node(0);
+    kontiki::skip(cluster.folder(0), poison).unwrap();
+    cluster.restart(0);
+    assert!(ask(cluster.node(0), json!(11)).index > poison + 50);
 }

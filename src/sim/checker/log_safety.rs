@@ -89,10 +89,12 @@ impl ClusterHistory {
         let known = committed.len();
         let log = cluster.raft().log();
         for index in (was.max(log.base_index()).0 + 1..=commit_index.0).map(Index) {
-            // `check_log` has seen a stored entry while it was in memory.
+            // `check_log` has seen a stored entry while it was in memory, unless an export has brought it.
             let stored = || {
                 let term = log.term_at(index).expect("a committed entry");
-                LogEntry { term, payload: self.entries[&(cluster_id, index, term)].1.clone() }
+                let seen = self.entries.get(&(cluster_id, index, term)).map(|(_, payload)| payload);
+                let on_disk = || Some(&disks[&cluster.raft().me().node_id].entry(index)?.payload);
+                LogEntry { term, payload: seen.or_else(on_disk).expect("a stored entry").clone() }
             };
             let entry = &log.entry(index).cloned().unwrap_or_else(stored);
             match committed.get(index.0 as usize - 1) {
