@@ -178,6 +178,7 @@ impl<T> Engine<T> {
         if can_save || self.offer.fall_back_to(self.cluster.raft().snapshots().sendable(), &fetch) {
             return self.offer.answer(fetch, now);
         }
+        self.offer.on_failure_reported();
         StateMessage::Unavailable
     }
 

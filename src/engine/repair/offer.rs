@@ -42,6 +42,11 @@ impl Offer {
         StateMessage::NotReady
     }
 
+    /// Records that a member has learned of the last failure, which must not end its next attempt, too.
+    pub(in crate::engine) fn on_failure_reported(&mut self) {
+        self.has_failed = false;
+    }
+
     /// Offers a stored snapshot without a digest, unless the offer is ready. Returns whether it is now.
     pub(in crate::engine) fn fall_back_to(
         &mut self,

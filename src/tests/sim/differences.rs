@@ -1,7 +1,7 @@
 //! Checks the repair of states that differ, and the decisions about doubtful errors.
 //!
 //! In each step, the simulator checks that a deterministic program gets no refusal. Its histories show
-//! that no acknowledged command is lost or applied twice.
+//! that no acknowledged command is lost or applied twice. With the variable `TRACE`, the tests print their runs.
 
 use crate::engine::EngineConfig;
 use crate::sim::checker::{Property, ensure};
@@ -50,7 +50,11 @@ fn new_world(seed: u64, (voters, learners): (usize, usize), has_faults: bool) ->
         true => Faults { upgrades: 0, joins: 0, ..simulation.faults },
         false => Faults::NONE,
     };
-    let mut world = SimWorld::new(scenario, faults, Trace::new(None));
+    let trace = match std::env::var_os("TRACE") {
+        Some(_) => Trace::new(Some(Box::new(|line| println!("{line}")))),
+        None => Trace::new(None),
+    };
+    let mut world = SimWorld::new(scenario, faults, trace);
     world.adjust_config = with_frequent_comparisons;
     world
 }
@@ -81,6 +85,12 @@ fn run_with_faults(mut world: SimWorld) -> StepResult {
         for node in 0..world.nodes.len() {
             if world.running(node).is_none() && is_member(&world, node) {
                 world.start(node)?;
+            }
+        }
+        // A node whose state machine has failed in its repair is compared again after its restart and a change.
+        if let Some(leader) = world.leader() {
+            for (request, open_request) in world.clients.probes() {
+                world.send_request(leader, request, open_request);
             }
         }
         await_equal_states(&mut world)?;
