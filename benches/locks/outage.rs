@@ -22,7 +22,7 @@ pub fn print(cluster: &mut Cluster, clients: usize, rounds: usize) -> Result<(),
     println!("round   lost locks   ms from the end of the outage to the last write");
     for round in 0..rounds {
         let acquire = |(number, client): (usize, &SharedClient)| {
-            client.lock(&format!("{round}/{number}")).acquire().wait()
+            client.lock(format!("{round}/{number}")).acquire().wait()
         };
         let guards = clients.iter().enumerate().map(acquire).collect::<Result<Vec<_>, _>>()?;
         thread::sleep(OUTAGE);
