@@ -34,7 +34,7 @@ pub(crate) const ENDS_IN_TIME: Property = Property {
 /// Time by which a call may end too late, in microseconds.
 const SLACK_US: u64 = 5 * MS;
 /// Maximum time until a client notices that a read is abandoned, in microseconds.
-const MAX_UNNOTICED_US: u64 = 300_100 * MS;
+const MAX_UNNOTICED_US: u64 = 400 * MS;
 /// A client waits for a result before its next call if it has this number of calls.
 const MAX_PIPELINED: usize = 8;
 /// The port of the first client. A new process has the address of the one that it replaces.
