@@ -254,8 +254,11 @@ impl<'a> EventLoop<'a> {
                 self.engine.set_log_syncs(disk.log_syncs(), now);
             }
             self.forwarded_check.on_iteration();
-            // A pause can interrupt the wait before it has seen the datagrams.
-            self.socket_ready |= self.gate.on_wake(now.since(deadline.max(woke_at)), now);
+            let late_us = now.since(deadline.max(woke_at));
+            if self.gate.on_wake(late_us, now) {
+                // A pause can interrupt the wait before it has seen the datagrams.
+                self.socket_ready = true;
+            }
             woke_at = now;
             self.take_datagrams(now);
             self.gate.on_received(self.socket_ready, now);

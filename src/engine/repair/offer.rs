@@ -42,7 +42,7 @@ impl Offer {
         StateMessage::NotReady
     }
 
-    /// Records that a member has learned of the last failure, which must not end its next attempt, too.
+    /// Records that a member knows of the last failure, so that its next attempt is not refused for it.
     pub(in crate::engine) fn on_failure_reported(&mut self) {
         self.has_failed = false;
     }

@@ -108,10 +108,11 @@ impl Gate {
     /// Lets the server announce that this node leads in this term, if its clients may not know it yet.
     #[inline]
     pub(in crate::runtime) fn on_leading(&mut self, term: Term) {
-        if self.drops_until.is_none()
-            && self.announced_term.replace(term) != Some(term)
-            && self.thread.is_some()
-        {
+        if self.drops_until.is_some() || self.announced_term == Some(term) {
+            return;
+        }
+        self.announced_term = Some(term);
+        if self.thread.is_some() {
             let _ = self.inputs.0.send(ServerInput::Announce);
         }
     }

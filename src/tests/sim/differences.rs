@@ -1,7 +1,7 @@
 //! Checks the repair of states that differ, and the decisions about doubtful errors.
 //!
 //! In each step, the simulator checks that a deterministic program gets no refusal. Its histories show
-//! that no acknowledged command is lost or applied twice. With the variable `TRACE`, the tests print their runs.
+//! that no acknowledged command is lost or applied twice.
 
 use crate::engine::EngineConfig;
 use crate::sim::checker::{Property, ensure};
@@ -50,11 +50,7 @@ fn new_world(seed: u64, (voters, learners): (usize, usize), has_faults: bool) ->
         true => Faults { upgrades: 0, joins: 0, ..simulation.faults },
         false => Faults::NONE,
     };
-    let trace = match std::env::var_os("TRACE") {
-        Some(_) => Trace::new(Some(Box::new(|line| println!("{line}")))),
-        None => Trace::new(None),
-    };
-    let mut world = SimWorld::new(scenario, faults, trace);
+    let mut world = SimWorld::new(scenario, faults, Trace::new(None));
     world.adjust_config = with_frequent_comparisons;
     world
 }
